@@ -3,8 +3,8 @@
 //! Start with [`Broker`], the state that all threads share; `connection::Connection`, the task of one client; and
 //! `outbound::client::ClientHandle`, through which other threads send to that client.
 //!
-//! In `core`, a PUBLISH goes through `connection/publish.rs` (validation), `publish/mod.rs` (routing), `deliver/mod.rs` (live or
-//! queued delivery), the store, `apply_effects.rs` (sends durable messages to connected clients), and
+//! In `core`, a PUBLISH goes through `connection/publish.rs` (validation), `publish/mod.rs` (routing), `deliver/mod.rs`
+//! (live or queued delivery), the store, `apply_effects.rs` (sends durable messages to connected clients), and
 //! `outbound/flush.rs` (one write per client).
 //!
 //! The modules are in six directories. Each has its own part of the in-process API, and starts its own tasks. Their

@@ -6,7 +6,8 @@ const MAX_HOST_BYTES: usize = 253;
 
 /// The parts of `SCHEME://[CREDENTIALS@]HOST[:PORT][,...][RESOURCE]`, as they were written.
 ///
-/// [`Url`] parses only the hosts. It accepts no list of them, and it rewrites paths, which a server may compare exactly.
+/// [`Url`] parses only the hosts. It accepts no list of them, and it rewrites paths, which a server may compare
+/// exactly.
 pub(crate) struct UrlParts<'a, T> {
     pub(crate) scheme: T,
     pub(crate) credentials: Option<&'a str>,

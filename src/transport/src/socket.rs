@@ -108,8 +108,8 @@ impl Socket {
         Self(SocketKind::Unix(stream))
     }
 
-    /// The placeholder of a client in this process that exchanges no bytes. It has no input, and discards its output. It
-    /// has ended once the receiver of `owner` is dropped.
+    /// The placeholder of a client in this process that exchanges no bytes. It has no input, and discards its output.
+    /// It has ended once the receiver of `owner` is dropped.
     #[must_use]
     pub fn absent(owner: watch::Sender<()>) -> Self {
         Self(SocketKind::Absent(owner))

@@ -42,8 +42,8 @@ impl Reader {
         self.consumer.ready().await;
     }
 
-    /// Returns up to `limit` queued messages, plus as many QoS 0 messages that have bypassed the queue. Does not wait for
-    /// new messages.
+    /// Returns up to `limit` queued messages, plus as many QoS 0 messages that have bypassed the queue. Does not wait
+    /// for new messages.
     pub(super) async fn read(&mut self, queue: &Queue, limit: usize) -> Result<Vec<PendingMessage>, String> {
         let mut items = Vec::new();
         let mut skipped = Vec::new();

@@ -139,8 +139,8 @@ impl Consumer {
             .is_some_and(|session| session.next_sequence() > self.first_unread_sequence)
     }
 
-    /// Waits until [`Self::read`] or [`Self::read_unqueued`] may have messages. The caller must also poll periodically, because there is no wakeup
-    /// when this node regains its lease.
+    /// Waits until [`Self::read`] or [`Self::read_unqueued`] may have messages. The caller must also poll periodically,
+    /// because there is no wakeup when this node regains its lease.
     pub async fn ready(&self) {
         let policy = self.subscriber.bridge_queue_policy_or_default();
         if policy.has_unqueued() {

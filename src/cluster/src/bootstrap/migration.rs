@@ -43,7 +43,8 @@ pub(crate) async fn run(node: Arc<LocalNode>, control: Arc<ControlClient>, barri
     node.record_migration();
 }
 
-/// The members that keep the cluster below [`OLDEST_SERVED_PROTOCOL`], because they have not registered the next version.
+/// The members that keep the cluster below [`OLDEST_SERVED_PROTOCOL`], because they have not registered the next
+/// version.
 fn blocking_members(control: &Control) -> impl Iterator<Item = &Node> {
     let protocol = control.protocol();
     control.members().filter(move |member| protocol < OLDEST_SERVED_PROTOCOL && member.version() <= protocol)

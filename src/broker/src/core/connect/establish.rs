@@ -129,7 +129,8 @@ fn client_kind(ingress: &ConnectionIngress, identity: &Identity, connect: &Conne
     if ingress.listener.settings().bridge {
         if limits.has_queue_consumer { ClientKind::Sink } else { ClientKind::Bridge }
     } else if identity.is_operator() && ingress.transport != TransportKind::Unix {
-        // An embedding program has the same rights, but uses a socket pair. A console is audited whatever it claims to be.
+        // An embedding program has the same rights, but uses a socket pair. A console is audited whatever it claims to
+        // be.
         ClientKind::Console
     } else if connects_as_bridge(connect) {
         ClientKind::RemoteBridge

@@ -234,7 +234,8 @@ async fn wait_for_current_users(broker: &Broker) -> Result<(), ConnectError> {
 
 /// Checks that the client may take over the local connection that has the same client ID. On a standalone node, this
 /// also checks that the client may take over the session. In a cluster, this node's state may be stale, so
-/// [`take_over_remote_session`](crate::core::session::takeover::take_over_remote_session) checks the session after a read barrier.
+/// [`take_over_remote_session`](crate::core::session::takeover::take_over_remote_session) checks the session after a
+/// read barrier.
 fn check_local_takeover(
     broker: &Broker,
     connected: Option<&ClientHandle>,

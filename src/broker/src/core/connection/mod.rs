@@ -91,7 +91,8 @@ pub(crate) struct Connection {
     /// The number of bytes read on this connection. The counter wraps around.
     received_bytes: u32,
     liveness: Liveness,
-    /// The time slot in which this connection's deadlines are next checked. See [`timers`](crate::core::outbound::timers).
+    /// The time slot in which this connection's deadlines are next checked. See
+    /// [`timers`](crate::core::outbound::timers).
     timer_slot: u64,
     will: Option<Will>,
     /// The effective limits. A reload does not change the values that CONNACK announced.

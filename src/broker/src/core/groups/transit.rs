@@ -1,5 +1,5 @@
-//! Resumes dispatch when a shared subscription's messages have been [moved](crate::core::outbound::local_group::transits), or
-//! its stored queue has been removed.
+//! Resumes dispatch when a shared subscription's messages have been
+//! [moved](crate::core::outbound::local_group::transits), or its stored queue has been removed.
 
 use crate::Broker;
 use crate::core::deliver::{backlog, held};

@@ -1,7 +1,7 @@
 //! Limits for each address and user: the number of connections, and the rate of new connections and of messages.
 //!
-//! Other limits are in [`crate::core::limits`]. An entry is kept only while it has connections, or to enforce a connection
-//! rate, so the tables stay small.
+//! Other limits are in [`crate::core::limits`]. An entry is kept only while it has connections, or to enforce a
+//! connection rate, so the tables stay small.
 
 use nightjar_base::Tick;
 use nightjar_policy::Bucket;

@@ -1,8 +1,8 @@
 //! One connected client as the rest of the broker sees it: its socket, its outbox and its send state.
 //!
 //! A thread with a message for the client locks the state, appends to the outbox and schedules the client. It writes at
-//! the end of its event-loop pass (see [`crate::core::outbound::flush`]). The connection's own task reads, and writes after
-//! the socket was full.
+//! the end of its event-loop pass (see [`crate::core::outbound::flush`]). The connection's own task reads, and writes
+//! after the socket was full.
 
 use crate::core::listener::ConnectionIngress;
 use crate::core::outbound::activity::PublishActivity;

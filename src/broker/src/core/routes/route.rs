@@ -49,8 +49,8 @@ pub(crate) struct Route {
     /// The shared subscription and hash key of each receiver that a hash strategy has chosen. Those receivers come last
     /// in `recipients`.
     pub(crate) hashed_member_labels: Vec<Arc<str>>,
-    /// The hashes of the topic and its publisher, by which [`TopicActivity`](crate::observe::topics::TopicActivity) remembers the last
-    /// publisher.
+    /// The hashes of the topic and its publisher, by which [`TopicActivity`](crate::observe::topics::TopicActivity)
+    /// remembers the last publisher.
     pub(crate) publisher_hashes: Source,
     pub(crate) recipients: Recipients<Arc<Subscriber>>,
     /// The subscribed bridges that are no longer configured. They are not in `recipients`, so they cause no refusal.

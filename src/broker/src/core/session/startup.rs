@@ -9,8 +9,9 @@ use nightjar_base::{SessionId, ShardId};
 use nightjar_policy::is_bridge;
 use nightjar_shard::{MIGRATION_NOTICE, OLDEST_SERVED_PROTOCOL, Op, STANDALONE, Session};
 
-/// Migrates older data, and detaches the sessions of connections that no longer exist, so that their wills become due. Also releases the
-/// shared-subscription messages of those sessions to other members, and applies the current limits to the queues.
+/// Migrates older data, and detaches the sessions of connections that no longer exist, so that their wills become due.
+/// Also releases the shared-subscription messages of those sessions to other members, and applies the current limits to
+/// the queues.
 pub(crate) async fn recover_sessions(broker: &Broker) {
     if broker.cluster.is_standalone() {
         let is_old = broker.store.active_protocol() < OLDEST_SERVED_PROTOCOL;

@@ -153,8 +153,7 @@ pub(crate) async fn take_over_remote_session(
     }
     let shard = broker.store.shard_of(client_id);
     let is_unknown = || broker.store.lock(shard).session_by_client(client_id).is_none();
-    // Skip the read barrier only with one shard. With several shards, `fence_on_all_shards` needs
-    // the newest state.
+    // Skip the read barrier only with one shard. With several shards, `fence_on_all_shards` needs the newest state.
     if is_optimistic && broker.store.shard_count() == 1 && cluster.may_acknowledge() && is_unknown() {
         return may_take(None, None);
     }

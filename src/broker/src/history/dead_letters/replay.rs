@@ -219,7 +219,8 @@ impl DestinationQueue {
         &self.queue_key
     }
 
-    /// The kind of the destination's client. For a shared subscription, it is that of a member that is a bridge, if any.
+    /// The kind of the destination's client. For a shared subscription, it is that of a member that is a bridge, if
+    /// any.
     pub(crate) fn kind(&self) -> ClientKind {
         let kind = |receiver: &Arc<Subscriber>| match receiver.kind.get() {
             // This node may not know the bridge's configuration.

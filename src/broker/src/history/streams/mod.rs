@@ -12,7 +12,8 @@
 //! | `readers` | Sends a stream to MQTT clients |
 //! | `erase`, `inheritance` | Erase topics, and find the history that a removed user leaves behind |
 //!
-//! [`stream_catalog`](crate::history::stream_catalog) decides what is recorded, and `publish` records it like a message for a queue.
+//! [`stream_catalog`](crate::history::stream_catalog) decides what is recorded, and `publish` records it like a message
+//! for a queue.
 
 pub(crate) mod erase;
 pub(crate) mod inheritance;

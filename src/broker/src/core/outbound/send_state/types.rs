@@ -97,7 +97,8 @@ pub(crate) enum EntryOfferResult {
     /// The entry must be offered again when there is room.
     Later,
     /// The entry's packet identifier is in use. Call
-    /// [`reassign_packet_id`](crate::core::outbound::send_state::queue_entries::reassign_packet_id), and offer it again.
+    /// [`reassign_packet_id`](crate::core::outbound::send_state::queue_entries::reassign_packet_id), and offer it
+    /// again.
     PacketIdInUse,
     /// The entry was sent with QoS 0, so no acknowledgement follows.
     Done,
