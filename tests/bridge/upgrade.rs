@@ -5,14 +5,17 @@
 //! -- --ignored` regenerates the archive.
 
 use super::memory::expect_retained_value;
-use super::support::{Broker, Connect, Proxy, SILENCE_TIMEOUT, ms, wait_until};
+use super::support::{Broker, Connect, FAKETIME_LIBRARY, Proxy, SILENCE_TIMEOUT, ms, need, wait_until};
 use super::{
     WAIT_TIMEOUT, bridge_queue_length, config_with_listener, expect_payloads, hub_bridge_config, publish,
     wait_for_bridge_state,
 };
+use std::path::Path;
 use std::process::Command;
 
 const OLD_DATA_ARCHIVE: &str = "tests/bridge/5e8adba.tar.gz";
+/// Two days after the archive was written. The bridge's session at the hub expires after 14 days.
+const START_TIME: &str = "@2026-12-27 20:00:00";
 const BRIDGE_TOPIC_RULES: &str = r##"["out/# out 2", "in/# in 2", "in/+ in 1", "kept/# both 1"]"##;
 const MESSAGE_COUNT: usize = 40;
 
@@ -78,9 +81,13 @@ fn regenerate_the_archive() {
 
 #[test]
 fn an_upgraded_bridge_delivers_the_backlog_of_the_previous_release() {
+    need("libfaketime", Path::new(FAKETIME_LIBRARY).exists());
     let start = |mut broker: Broker, name: &str| {
         run_successfully(Command::new("tar").args(["-xzf", OLD_DATA_ARCHIVE, "-C"]).arg(broker.scratch()).arg(name));
         std::fs::rename(broker.scratch().join(name), broker.data()).unwrap();
+        broker.add_variable("LD_PRELOAD", FAKETIME_LIBRARY);
+        broker.add_variable("FAKETIME", START_TIME);
+        broker.add_variable("FAKETIME_DONT_FAKE_MONOTONIC", "1");
         broker.start_again();
         broker
     };

@@ -1,10 +1,8 @@
 //! Wall clocks that a test can set.
 
 use crate::cluster::{Cluster, write_wrapper_script};
-use crate::support::need;
+use crate::support::{FAKETIME_LIBRARY, need};
 use std::path::Path;
-
-pub(crate) const FAKETIME_LIBRARY: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketime.so.1";
 
 /// Sets the clock offset of a node, which takes effect within a second.
 pub(crate) fn set_clock_offset(cluster: &Cluster, node: usize, hours: i32) {

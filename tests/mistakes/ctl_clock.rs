@@ -1,8 +1,7 @@
 //! The expiry times of users, API keys and bans. The clock of the host that runs `ctl` does not affect them.
 
-use crate::fake_clocks::FAKETIME_LIBRARY;
 use crate::support::command::run_with_code;
-use crate::support::{Broker, need};
+use crate::support::{Broker, FAKETIME_LIBRARY, need};
 use nightjar_base::Wall;
 use serde_json::Value;
 use std::path::Path;

@@ -1,9 +1,9 @@
 //! Wrong clocks, short disks and lowered limits delete nothing that the operator has not asked to delete.
 
-use crate::fake_clocks::{FAKETIME_LIBRARY, set_clock_offset, use_fake_clocks};
+use crate::fake_clocks::{set_clock_offset, use_fake_clocks};
 use crate::site::{ALLOW_ALL_RULES, Site, dead_letter_count, expect_numbers};
 use crate::support::command::nightjar;
-use crate::support::{Connect, Disk, Publish, Will, burst, missing, prop};
+use crate::support::{Connect, Disk, FAKETIME_LIBRARY, Publish, Will, burst, missing, prop};
 use serde_json::Value;
 
 const PLANT_STREAM: &str = "[streams.plant]\ntopics = ['t/#']\n";
