@@ -90,7 +90,12 @@ impl Control {
     pub fn next_protocol(&self) -> Option<u16> {
         let next = self.protocol_version.checked_add(1)?;
         self.settings?;
-        self.members().all(|node| node.version >= next).then_some(next)
+        self.members_without_next_protocol().next().is_none().then_some(next)
+    }
+
+    /// The members that have not registered a newer protocol version than the one in use.
+    pub fn members_without_next_protocol(&self) -> impl Iterator<Item = &Node> {
+        self.members().filter(|node| node.version <= self.protocol_version)
     }
 
     /// Whether a program of this version can join the cluster.

@@ -90,6 +90,7 @@ impl MqttRemote {
     pub(crate) async fn stop(&mut self, queue: &mut Queue) {
         // If the bridge has moved to another node, this node must not overwrite the state that the other node saves.
         if queue.node.host.runs_bridge(&queue.config.bridge.name) == Some(true) {
+            self.link.compact_state_records();
             self.save_state(queue).await;
         }
     }

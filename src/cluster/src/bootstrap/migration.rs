@@ -6,7 +6,6 @@
 
 use crate::control_group::ControlClient;
 use crate::health::timeouts::POLL_INTERVAL;
-use crate::health::view::HealthView;
 use crate::local_node::LocalNode;
 use crate::replication::barrier::Barriers;
 use nightjar_base::IncarnationId;
@@ -43,16 +42,12 @@ pub(crate) async fn run(node: Arc<LocalNode>, control: Arc<ControlClient>, barri
     node.record_migration();
 }
 
-/// The members that keep the cluster below [`OLDEST_SERVED_PROTOCOL`], because they have not registered the next
-/// version.
-fn blocking_members(control: &Control) -> impl Iterator<Item = &Node> {
-    let protocol = control.protocol();
-    control.members().filter(move |member| protocol < OLDEST_SERVED_PROTOCOL && member.version() <= protocol)
-}
-
 /// The operations that bring the cluster closer to its next version. A running member registers that version itself.
 fn next_step(control: &Control, node: &LocalNode) -> Vec<ControlOp> {
-    if let Some(to) = control.next_protocol().filter(|next| *next <= OLDEST_SERVED_PROTOCOL) {
+    if control.protocol() >= OLDEST_SERVED_PROTOCOL {
+        return Vec::new();
+    }
+    if let Some(to) = control.next_protocol() {
         return vec![ControlOp::ProtocolRaised { to }];
     }
     let register = |member: &Node| {
@@ -68,12 +63,5 @@ fn next_step(control: &Control, node: &LocalNode) -> Vec<ControlOp> {
         [ControlOp::NodeStarted { start, now }, ControlOp::NodeDown { id, incarnation, now }]
     };
     let is_down = |member: &&Node| member.incarnation().is_none() && member.id() != node.id;
-    blocking_members(control).filter(is_down).flat_map(register).collect()
-}
-
-/// Tells the operator what to do if a running node prevents the migration.
-pub(crate) fn describe_blocker(control: &Control, view: &HealthView) -> Option<String> {
-    let is_running = |member: &&Node| member.id() != view.own_id && view.node(member.id()).is_reachable;
-    let name = blocking_members(control).find(is_running)?.name();
-    Some(format!("node {name} runs a release before 0.4.0: {}", crate::rpc::OLD_PEER_ADVICE))
+    control.members_without_next_protocol().filter(is_down).flat_map(register).collect()
 }

@@ -1,6 +1,5 @@
 //! The cluster status that operators see, from the perspective of one node.
 
-use crate::bootstrap::migration;
 use crate::health::serving;
 use crate::health::stall::{self, StallReason};
 use crate::health::view::HealthView;
@@ -11,11 +10,12 @@ use crate::operator::advice::{
 use crate::operator::pending::OperatorRequests;
 use crate::raft::{Group, Groups, Members, SnapshotProgress};
 use crate::replication::barrier::Barriers;
-use crate::rpc::version_to_register;
+use crate::rpc::{OLD_PEER_ADVICE, version_to_register};
 use nightjar_base::{IncarnationId, NodeId, ShardId, Wall};
 use nightjar_broker::inspect::Time;
 use nightjar_broker::{Broker, ClusterCounts, Handle};
 use nightjar_control::{Control, Node, Stage};
+use nightjar_shard::OLDEST_SERVED_PROTOCOL;
 use serde::Serialize;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -335,8 +335,11 @@ fn up_to_date_nodes(view: &HealthView, up: &BTreeSet<NodeId>) -> BTreeSet<NodeId
 fn cannot_acknowledge_reason(inputs: &StatusInputs<'_>, control: &Control, has_quorum: bool) -> Option<String> {
     const NO_MAJORITY_REASON: &str = "no majority of the nodes is reachable, or no leader is elected yet";
     let view = &inputs.view;
-    if let Some(why) = migration::describe_blocker(control, view) {
-        return Some(why);
+    let is_running = |node: &&Node| node.id() != view.own_id && view.node(node.id()).is_reachable;
+    if control.protocol() < OLDEST_SERVED_PROTOCOL
+        && let Some(node) = control.members_without_next_protocol().find(is_running)
+    {
+        return Some(format!("node {} runs a release before 0.4.0: {OLD_PEER_ADVICE}", node.name()));
     }
     let Some((barriers, (control_group, shards))) = inputs.barriers.zip(inputs.groups.split_last()) else {
         return Some(NO_MAJORITY_REASON.to_owned());

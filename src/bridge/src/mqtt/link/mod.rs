@@ -173,6 +173,12 @@ impl Link {
         }
     }
 
+    /// Merges the saved changes of the remote's retained values into the base records, so that deleted topics leave
+    /// nothing behind.
+    pub(super) fn compact_state_records(&mut self) {
+        self.io.save_value_records(self.memory.values.take_compacted_records());
+    }
+
     /// While the link is offline, checks whether the queue has dropped messages. If so, records that in the saved
     /// state.
     pub(super) fn observe_queue_state(&mut self, queue: &BridgeQueue) {

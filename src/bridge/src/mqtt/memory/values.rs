@@ -285,6 +285,11 @@ impl RemoteRetainedHashes {
         if self.changed_topics.is_empty() { Vec::new() } else { self.merge_changes(CHANGE_RECORD_CAPACITIES) }
     }
 
+    /// Merges all changes into the base records. Returns the numbers and payloads of the records to write.
+    pub(crate) fn take_compacted_records(&mut self) -> Vec<(usize, Vec<u8>)> {
+        self.merge_changes([0; CHANGE_RECORD_CAPACITIES.len()])
+    }
+
     /// Puts the unsaved changes into the smallest record that has room for them and for the content of all smaller
     /// records.
     fn merge_changes(&mut self, capacities: [usize; CHANGE_RECORD_CAPACITIES.len()]) -> Vec<(usize, Vec<u8>)> {
@@ -378,7 +383,7 @@ mod tests {
         values.record_payload_hash(("gone", ""), hash_payload(b""));
         values.record_expiring_in_transit((short, 7));
         values.record_received((short, 7));
-        let parts = values.merge_changes([0; CHANGE_RECORD_CAPACITIES.len()]);
+        let parts = values.take_compacted_records();
         assert_eq!(parts.len(), BASE_RECORD_COUNT);
         let mut restored = RemoteRetainedHashes::default();
         parts.iter().for_each(|(number, bytes)| restored.restore_record(*number, bytes));
@@ -428,6 +433,12 @@ mod tests {
                 }
             }
             assert!(written / (changes as usize) < 500, "{written} bytes with {topics} topics");
+            store_records(&mut records, values.take_compacted_records());
+            assert!(
+                restore_values(&records[..BASE_RECORD_COUNT]).partitions == values.partitions,
+                "the base records have everything"
+            );
+            assert!(records[BASE_RECORD_COUNT..].iter().all(Vec::is_empty));
         }
     }
 
