@@ -1,11 +1,11 @@
 //! Clients, bans, sessions and subscriptions.
 
 use crate::api::{bans, clients, subscriptions};
-use nightjar_broker::OperatorHandle;
 #[cfg(feature = "openapi")]
 use {
     super::meanings::*,
     crate::api::sorting::Listed,
+    nightjar_broker::OperatorHandle,
     nightjar_broker::inspect::{ClientDetail, ClientSummary, DisconnectedClient, SubscriptionSummary},
 };
 

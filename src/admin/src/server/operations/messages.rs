@@ -1,9 +1,8 @@
 //! Retained messages, delayed messages, publishing and subscribing.
 
 use crate::api::{delayed, publish, retained, subscribe};
-use nightjar_broker::OperatorHandle;
 #[cfg(feature = "openapi")]
-use {super::meanings::*, crate::openapi::Lines};
+use {super::meanings::*, crate::openapi::Lines, nightjar_broker::OperatorHandle};
 
 operations! {
     "/api/v1/retained" in retained {
