@@ -38,15 +38,13 @@ impl ProcessRegistrar<'_> {
         }
         let version = self.node.settings.protocol;
         let mut is_logged = false;
-        let mut caught_up = false;
         loop {
-            let (is_formed, registered, cluster_protocol, admitted) = {
+            let (is_formed, registered, admitted) = {
                 let control = self.control.state();
                 let registered = control.node(self.node.id).map(|node| (node.stage(), node.incarnation()));
                 (
                     control.settings().is_some(),
                     registered,
-                    control.protocol(),
                     control.admits(version_to_register(version, control.protocol())),
                 )
             };
@@ -66,14 +64,9 @@ impl ProcessRegistrar<'_> {
                 Some((_, incarnation)) if incarnation == Some(registration.incarnation) => return Ok(()),
                 Some(_) => match admitted {
                     Ok(()) => ControlOp::NodeStarted { start: registration, now },
-                    // A cluster never returns to an older protocol version, but it may have raised its version while
-                    // this node was down.
-                    Err(why) if caught_up || cluster_protocol > version => {
+                    // The cluster has finalized an upgrade to a newer release.
+                    Err(why) => {
                         return Err(io::Error::other(format!("this binary is incompatible with the cluster: {why}")));
-                    }
-                    Err(_) => {
-                        caught_up = self.control.read_barrier().await;
-                        continue;
                     }
                 },
                 None if is_formed || !self.identity.founder => {

@@ -10,7 +10,7 @@ use crate::operator::advice::{
 use crate::operator::pending::OperatorRequests;
 use crate::raft::{Group, Groups, Members, SnapshotProgress};
 use crate::replication::barrier::Barriers;
-use crate::rpc::{OLD_PEER_ADVICE, version_to_register};
+use crate::rpc::OLD_PEER_ADVICE;
 use nightjar_base::{IncarnationId, NodeId, ShardId, Wall};
 use nightjar_broker::inspect::Time;
 use nightjar_broker::{Broker, ClusterCounts, Handle};
@@ -234,6 +234,8 @@ pub(crate) struct StatusInputs<'a> {
     /// Whether some shard has had no working leader for a while.
     pub(crate) has_leaderless_shard: bool,
     pub(crate) forward_waiting_bytes: u64,
+    /// See [`Network::handshake_refusal`](crate::rpc::Network::handshake_refusal).
+    pub(crate) handshake_refusal: Option<String>,
 }
 
 pub(crate) fn build_status(inputs: &StatusInputs<'_>) -> Status {
@@ -247,10 +249,7 @@ pub(crate) fn build_status(inputs: &StatusInputs<'_>) -> Status {
     let transfer = describe_transfer(shards.iter().filter_map(|shard| shard.incoming_snapshot));
     let waiting_for = match state {
         "waiting" => requests.waiting_status(),
-        "starting" => {
-            let version = version_to_register(local.settings.protocol, control.protocol());
-            control.settings().and_then(|_| control.admits(version).err()).map(|why| why.to_string())
-        }
+        "starting" if transfer.is_none() => inputs.handshake_refusal.clone(),
         _ => None,
     };
     let waiting_for = waiting_for.or_else(|| transfer.clone());

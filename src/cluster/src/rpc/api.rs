@@ -177,6 +177,11 @@ pub(crate) trait Network: RpcClient {
         BTreeMap::new()
     }
 
+    /// Why the handshake with some other node is rejected, for example because of its release.
+    fn handshake_refusal(&self) -> Option<String> {
+        None
+    }
+
     /// Whether the host of `node` closed or refused the last connection, which indicates that the process has exited. A
     /// paused or unreachable host does neither.
     fn has_exited(&self, _node: NodeId) -> bool {

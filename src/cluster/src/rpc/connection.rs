@@ -76,6 +76,8 @@ pub(crate) struct PeerConnection {
     pub(crate) closed_by_peer: Mutex<ClosedByPeer>,
     /// The mismatch that made the last connection attempt fail, if the cluster secret was the cause.
     pub(crate) secret_mismatch: Mutex<Option<SecretMismatch>>,
+    /// Why the last handshake was rejected, if it was.
+    pub(crate) handshake_refusal: Mutex<Option<String>>,
 }
 
 #[derive(Debug)]
@@ -102,6 +104,7 @@ impl PeerConnection {
             clock: Clock::machine(),
             closed_by_peer: Mutex::default(),
             secret_mismatch: Mutex::default(),
+            handshake_refusal: Mutex::default(),
         })
     }
 
@@ -198,6 +201,7 @@ impl PeerConnection {
                         let name = last_name.as_deref().map(tracing::field::display);
                         tracing::warn!(%node, name, lane = %class, address, %why, "cannot connect to another node");
                     }
+                    *self.handshake_refusal.lock() = error.is_permanent().then(|| error.to_string());
                     error.is_permanent()
                 }
             };
@@ -307,6 +311,7 @@ impl ConnectionAttempt<'_> {
         let (peer, _) = handshake.check_peer_hello(first.hello, Some((*to, *class)))?;
         *self.connection.closed_by_peer.lock() = closed_by_peer;
         *self.connection.secret_mismatch.lock() = None;
+        *self.connection.handshake_refusal.lock() = None;
         Ok((peer, channel, answers))
     }
 }

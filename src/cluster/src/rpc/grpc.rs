@@ -172,6 +172,13 @@ impl Network for GrpcNetwork {
         self.peers.read().values().filter_map(mismatch).collect()
     }
 
+    fn handshake_refusal(&self) -> Option<String> {
+        self.peers.read().values().find_map(|peer| {
+            let why = peer.connections.iter().find_map(|connection| connection.handshake_refusal.lock().clone())?;
+            Some(format!("cannot connect to {}: {why}", peer.address))
+        })
+    }
+
     fn has_exited(&self, node: NodeId) -> bool {
         self.find_connection(node, ConnectionClass::Heartbeat)
             .is_ok_and(|connection| connection.closed_by_peer.lock().get())

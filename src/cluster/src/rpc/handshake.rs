@@ -11,9 +11,9 @@ use std::sync::Arc;
 /// stored formats. A cluster uses [`Control::protocol`](nightjar_control::Control::protocol), which reaches this version
 /// when the upgrade is finalized. `docs/dev/upgrades.md` has the rules for changing a format.
 pub const PROTOCOL: u16 = NEWEST_PROTOCOL;
-/// The oldest version that a peer may present. Release 0.4.0 presents this one until it has loaded its cluster's state,
-/// so only its registration tells it from 0.3.0.
-const OLDEST_PRESENTED_VERSION: u16 = 5;
+/// The version that release 0.4.0 presents until it has loaded its cluster's state. Only its registration then tells it
+/// from 0.3.0.
+const STARTUP_VERSION_OF_0_4_0: u16 = 5;
 /// What to do about a node whose release is too old to share a cluster with this one.
 pub(crate) const OLD_PEER_ADVICE: &str =
     "upgrade all nodes to 0.4.0 and finalize first, or stop all nodes and start them with this release";
@@ -28,7 +28,7 @@ pub(crate) enum HandshakeError {
     #[error("the peer runs a release before 0.4.0: {OLD_PEER_ADVICE}")]
     OldRelease,
     #[error("cluster protocol version {0} is incompatible with version {1}: upgrade one release at a time")]
-    NewRelease(u32, u16),
+    Protocol(u32, u16),
     #[error("the peer belongs to cluster {0}, but this node belongs to {1:?}")]
     Cluster(String, Arc<str>),
     #[error("the peer expected node {0}, but this is node {1}: the address now belongs to a different node")]
@@ -104,9 +104,9 @@ impl Handshake<'_> {
 /// Returns the peer's `newest` version if the peer may share a cluster with a node of version `own`.
 pub(crate) fn check_peer_version(own: u16, newest: u32) -> Result<u16, HandshakeError> {
     match u16::try_from(newest) {
-        Ok(..OLDEST_PRESENTED_VERSION) => Err(HandshakeError::OldRelease),
-        Ok(version) if version <= own + 1 => Ok(version),
-        _ => Err(HandshakeError::NewRelease(newest, own)),
+        Ok(..STARTUP_VERSION_OF_0_4_0) => Err(HandshakeError::OldRelease),
+        Ok(version) if version.max(STARTUP_VERSION_OF_0_4_0 + 1).abs_diff(own) <= 1 => Ok(version),
+        _ => Err(HandshakeError::Protocol(newest, own)),
     }
 }
 

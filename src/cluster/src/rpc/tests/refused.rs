@@ -34,8 +34,8 @@ fn every_field_of_a_handshake_is_checked() {
     assert!(check(&proto::Hello { newest: 5, ..theirs.clone() }).is_ok());
     assert_eq!(changed(|hello| hello.newest = 4), HandshakeError::OldRelease);
     assert_eq!(changed(|hello| hello.newest = 0), HandshakeError::OldRelease);
-    assert_eq!(changed(|hello| hello.newest = 8), HandshakeError::NewRelease(8, TEST_PROTOCOL_VERSION));
-    assert_eq!(changed(|hello| hello.newest = 65_542), HandshakeError::NewRelease(65_542, TEST_PROTOCOL_VERSION));
+    assert_eq!(changed(|hello| hello.newest = 8), HandshakeError::Protocol(8, TEST_PROTOCOL_VERSION));
+    assert_eq!(changed(|hello| hello.newest = 65_542), HandshakeError::Protocol(65_542, TEST_PROTOCOL_VERSION));
     assert_eq!(
         changed(|hello| hello.cluster = "herd".to_owned()),
         HandshakeError::Cluster("\"herd\"".to_owned(), "flock".into())
@@ -140,7 +140,7 @@ async fn nodes_connect_if_they_have_a_version_in_common() {
     for (from, to) in [(&old, &newest), (&newest, &old)] {
         assert_eq!(from.call_bulk(to.id, ECHO_REQUEST, "").await, Err(CallError::Unreachable));
         let refused = from.network.probe(&to.address.to_string(), ECHO_REQUEST, "".into(), TIMEOUT).await.unwrap_err();
-        assert!(refused.to_string().contains("at most 4 ahead"), "{refused}");
+        assert!(refused.to_string().contains("upgrade one release at a time"), "{refused}");
     }
 }
 
