@@ -33,8 +33,8 @@ test-upgrade:
 	tests/setup.sh
 	old=$$(CARGO="$(CARGO)" tests/release-binary.sh) && \
 		older=$$(CARGO="$(CARGO)" NIGHTJAR_OLD_BIN= tests/release-binary.sh 2998c38) && \
-		NIGHTJAR_OLD_BIN="$$old" NIGHTJAR_OLDER_BIN="$$older" CARGO="$(CARGO)" CARGOFLAGS="$(CARGOFLAGS)" \
-		tests/run.sh --test cluster -- --ignored rollback:: finalization:: migration::
+		NIGHTJAR_OLD_BIN="$$old" NIGHTJAR_OLDER_BIN="$$older" \
+		CARGO="$(CARGO)" CARGOFLAGS="$(CARGOFLAGS)" tests/run.sh --test cluster -- --ignored rollback:: finalization:: migration::
 
 # The cluster simulation. SEEDS is FROM..TO, or one seed, whose event log is then printed; the default is 1,000 seeds.
 # FAULT injects a fault into the code, and LASTING selects lasting faults. See docs/dev/reliability.md.

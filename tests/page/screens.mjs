@@ -38,7 +38,7 @@ async function pendingUpgrade() {
   const notice = page.getByRole('region', { name: 'Upgrade' });
   state.upgrade = { rollback_release: '0.4.0', finalizes_at: '2027-06-15T12:00:00Z', blocked_by: [], waiting_features: ['streams'] };
   await visit(page, '#/');
-  await notice.getByText(/roll back to 0\.3\.0\. Automatic finalization: 2027-06-.*: streams\./).waitFor();
+  await notice.getByText(/roll back to 0\.4\.0\. Automatic finalization: 2027-06-.*: streams\./).waitFor();
   state.upgrade.blocked_by = [`node ${ODD.markup} is down`];
   await notice.getByText(/Finalization is blocked: node .* is down/).waitFor();
   await wellFormed(page, 'a pending upgrade');

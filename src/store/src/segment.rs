@@ -318,16 +318,18 @@ mod tests {
     #[test]
     fn a_newer_format_is_not_reported_as_damage() {
         let (mut content, _) = build_segment(&[50], 1);
-        content[8] = 9;
+        content[8] = 11;
         assert!(matches!(scan_record_numbers(&content), Err(StoreError::Corrupt { .. })));
         let crc = crc32fast::hash(&content[..FIXED_HEADER_BYTES - 4]);
         content[FIXED_HEADER_BYTES - 4..FIXED_HEADER_BYTES].copy_from_slice(&crc.to_le_bytes());
-        assert!(matches!(scan_record_numbers(&content), Err(StoreError::NewerFormat { found: 9, known: 8, .. })));
+        assert!(matches!(scan_record_numbers(&content), Err(StoreError::NewerFormat { found: 11, known: 10, .. })));
     }
 
     #[test]
     fn the_format_follows_the_protocol_version() {
-        for (protocol, is_replicated, format) in [(5, false, 5), (5, true, 6), (6, false, 7), (6, true, 8)] {
+        for (protocol, is_replicated, format) in
+            [(5, false, 5), (5, true, 6), (6, false, 7), (6, true, 8), (7, true, 10)]
+        {
             let header = Header { protocol, is_replicated, ..header() };
             let mut content = header.encode(&[]);
             content.resize(TEST_SEGMENT_BYTES, 0);

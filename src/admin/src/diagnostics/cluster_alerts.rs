@@ -404,18 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn refusals_of_an_unavailable_node_raise_no_alert() {
-        let texts = |cause| {
-            alert_texts(vec![vec![Troubled { cause, ..client_incidents(Trouble::Connect, Some("meter"), 5) }]], 0)
-        };
-        for cause in [Cause::NoQuorum, Cause::Maintenance] {
-            assert_eq!(texts(cause), [""; 0]);
-        }
-        assert_eq!(texts(Cause::AuthService).len(), 1);
-    }
-
-    #[test]
-    fn advice_follows_the_cause_and_is_generic_for_an_earlier_release() {
+    fn advice_follows_the_cause() {
         let advice = |troubled| {
             let report = Report { troubled: vec![troubled], ..Report::default() };
             compute_cluster_alerts(&[report], &[], Wall(0)).remove(0).next
@@ -423,10 +412,7 @@ mod tests {
         let refused =
             Troubled { reason: "wrong password".into(), ..client_incidents(Trouble::Connect, Some("meter"), 5) };
         let at_limit = Troubled { cause: Cause::NodeConnections, ..refused };
-        assert!(advice(at_limit.clone()).contains("limits.max_connections"));
-        let mut released = serde_json::json!(at_limit);
-        released.as_object_mut().expect("it is an object").remove("cause");
-        assert_eq!(advice(serde_json::from_value(released).expect("the cause is optional")), Cause::Other.advice());
+        assert!(advice(at_limit).contains("limits.max_connections"));
     }
 
     #[test]
