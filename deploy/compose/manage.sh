@@ -361,6 +361,15 @@ find_origin() {
     done
 }
 
+check_rolling_upgrade() {
+    case $(on "$origin" version) in
+    "nightjar 0."[123].*)
+        fail "$origin runs a release before 0.4.0, which cannot share a cluster with this one; upgrade to 0.4.0 first," \
+            "or take a backup and run 'docker compose stop && docker compose up -d'"
+        ;;
+    esac
+}
+
 keep_previous_image() {
     previous=nightjar-previous:$project
     version=$(on "$origin" version)
@@ -377,6 +386,7 @@ keep_previous_image() {
 prepare_upgrade() {
     origin=
     is_upgrade_open || find_origin
+    [ -z "$origin" ] || check_rolling_upgrade
     [ -z "$origin" ] || save $PREVIOUS_SETTINGS on "$origin" config-docs
     check
     for node in $outdated; do

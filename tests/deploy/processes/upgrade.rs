@@ -78,3 +78,13 @@ fn new_settings_wait_for_the_finalization_which_ends_the_rollback() {
     assert_eq!(stack.process_ids(), processes);
     assert_eq!(stack.run("ls nightjar-backups/*/nightjar.backup").lines().count(), 1);
 }
+
+#[test]
+fn a_release_before_0_4_0_is_not_upgraded_one_node_at_a_time() {
+    let stack = ProcessStack::new();
+    stack.build_image("old", &OLD_RELEASE.replace("1.0.0", "0.3.0"));
+    stack.compose_up(&LONG_RUNNING_SERVICES);
+    stack.wait_for_nodes(&NODE_SERVICES);
+    stack.build_image("new", NEW_RELEASE);
+    stack.expect_refusal(&block_commands("sh docker compose build")[1], "runs a release before 0.4.0");
+}
