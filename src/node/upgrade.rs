@@ -5,7 +5,7 @@ use super::{NodeShared, peers};
 use futures_util::future::join_all;
 use nightjar_admin::{FinalizeError, UpgradeStatus};
 use nightjar_broker::inspect::Time;
-use nightjar_broker::{ClusterHandle as _, ROLLBACK_RELEASE, WAITING_FEATURES};
+use nightjar_broker::{ClusterHandle as _, OLDEST_SERVED_PROTOCOL, ROLLBACK_RELEASE, WAITING_FEATURES};
 use nightjar_cluster::{CommandError, PROTOCOL};
 use nightjar_platform::task;
 use parking_lot::Mutex;
@@ -81,8 +81,12 @@ impl NodeShared {
     /// The seconds until all rollback periods have ended, or `None` if one never ends. Fails with the reasons why the
     /// upgrade cannot be finalized now. A node that does not answer is such a reason: it may be in a rollback.
     fn seconds_until_finalization(&self) -> Result<Option<u64>, Vec<String>> {
+        let status = self.member.as_ref().map(|member| member.status());
+        if let Some(status) = status.as_ref().filter(|status| status.protocol < OLDEST_SERVED_PROTOCOL) {
+            return Err(vec![super::cluster::describe_readiness_wait(status)]);
+        }
         let mut reports = vec![("this node".to_owned(), Ok(self.upgrade_report()))];
-        for node in self.member.iter().flat_map(|member| member.status().nodes).filter(|node| !node.this) {
+        for node in status.into_iter().flat_map(|status| status.nodes).filter(|node| !node.this) {
             let report = match self.upgrade.peer_reports.lock().get(&node.id) {
                 _ if !node.up => Err("is down"),
                 _ if node.version < PROTOCOL => Err("is not upgraded yet"),

@@ -51,7 +51,8 @@ fn next_step(control: &Control, node: &LocalNode) -> Vec<ControlOp> {
         return vec![ControlOp::ProtocolRaised { to }];
     }
     let register = |member: &Node| {
-        let (id, incarnation, now) = (member.id(), IncarnationId(entropy::u64()), node.clock.now());
+        // The operations keep the time since which the member is down.
+        let (id, incarnation, now) = (member.id(), IncarnationId(entropy::u64()), member.since());
         let start = NodeRegistration {
             id,
             incarnation,

@@ -183,7 +183,7 @@ impl Member {
     /// because other nodes can then serve its clients.
     #[must_use]
     pub fn has_quorum(&self) -> bool {
-        self.running.get().is_some_and(|running| running.health.has_quorum())
+        self.node.is_migrated() && self.running.get().is_some_and(|running| running.health.has_quorum())
     }
 
     /// Takes a snapshot of the health of all nodes. The caller may hold the lock of the control state.

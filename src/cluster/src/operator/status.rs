@@ -240,7 +240,7 @@ pub(crate) struct StatusInputs<'a> {
 
 pub(crate) fn build_status(inputs: &StatusInputs<'_>) -> Status {
     let StatusInputs { local, requests, broker, groups, cluster_id: cluster, view, .. } = inputs;
-    let has_quorum = !view.node(local.id).report.condition.lacks_quorum;
+    let has_quorum = local.is_migrated() && !view.node(local.id).report.condition.lacks_quorum;
     let has_backpressure =
         broker.is_some_and(|broker| Handle::new(Arc::clone(broker)).operator().holds_publishers_back());
     let control = local.control.lock();
@@ -252,7 +252,7 @@ pub(crate) fn build_status(inputs: &StatusInputs<'_>) -> Status {
         "starting" if transfer.is_none() => inputs.handshake_refusal.clone(),
         _ => None,
     };
-    let waiting_for = waiting_for.or_else(|| transfer.clone());
+    let waiting_for = waiting_for.or_else(|| transfer.clone()).or_else(|| describe_migration_blocker(&control, view));
     let up: BTreeSet<NodeId> = control.nodes().filter(|node| is_up(view, node)).map(Node::id).collect();
     let nodes: Vec<NodeStatus> = control
         .members()
@@ -330,15 +330,20 @@ fn up_to_date_nodes(view: &HealthView, up: &BTreeSet<NodeId>) -> BTreeSet<NodeId
     (if with_quorum.is_empty() { up } else { &with_quorum }) - &view.nodes_with_hung_disks()
 }
 
+/// What the operator must do if a running node keeps the cluster from migrating its data.
+fn describe_migration_blocker(control: &Control, view: &HealthView) -> Option<String> {
+    let is_running = |node: &&Node| node.id() != view.own_id && view.node(node.id()).is_reachable;
+    let is_old = control.protocol() < OLDEST_SERVED_PROTOCOL;
+    let node = control.members_without_next_protocol().find(is_running).filter(|_| is_old)?;
+    Some(format!("node {} runs a release before 0.4.0: {OLD_PEER_ADVICE}", node.name()))
+}
+
 /// The reason why this node cannot acknowledge messages, if any.
 fn cannot_acknowledge_reason(inputs: &StatusInputs<'_>, control: &Control, has_quorum: bool) -> Option<String> {
     const NO_MAJORITY_REASON: &str = "no majority of the nodes is reachable, or no leader is elected yet";
     let view = &inputs.view;
-    let is_running = |node: &&Node| node.id() != view.own_id && view.node(node.id()).is_reachable;
-    if control.protocol() < OLDEST_SERVED_PROTOCOL
-        && let Some(node) = control.members_without_next_protocol().find(is_running)
-    {
-        return Some(format!("node {} runs a release before 0.4.0: {OLD_PEER_ADVICE}", node.name()));
+    if let Some(why) = describe_migration_blocker(control, view) {
+        return Some(why);
     }
     let Some((barriers, (control_group, shards))) = inputs.barriers.zip(inputs.groups.split_last()) else {
         return Some(NO_MAJORITY_REASON.to_owned());

@@ -16,7 +16,7 @@ pub const PROTOCOL: u16 = NEWEST_PROTOCOL;
 const STARTUP_VERSION_OF_0_4_0: u16 = 5;
 /// What to do about a node whose release is too old to share a cluster with this one.
 pub(crate) const OLD_PEER_ADVICE: &str =
-    "upgrade all nodes to 0.4.0 and finalize first, or stop all nodes and start them with this release";
+    "put that release back on this node, or stop all nodes and start them with this release";
 /// The maximum length of a node's name or address.
 const MAX_NAME_BYTES: usize = 256;
 
