@@ -20,6 +20,7 @@ have openssl || need openssl
 have ip || need iproute2
 have mosquitto || [ -x /usr/sbin/mosquitto ] || need mosquitto
 have mosquitto_pub || need mosquitto-clients
+[ -e "/usr/lib/$(uname -m)-linux-gnu/faketime" ] || need libfaketime
 if [ "${1:-}" != --core ]; then
     have pkill || need procps
     have sqlite3 || need sqlite3
@@ -32,7 +33,6 @@ if [ "${1:-}" != --core ]; then
     have haproxy || [ -x /usr/sbin/haproxy ] || need haproxy
     have nginx || [ -x /usr/sbin/nginx ] || need nginx
     [ -e /usr/include/MQTTClient.h ] || need libpaho-mqtt-dev
-    [ -e "/usr/lib/$(uname -m)-linux-gnu/faketime" ] || need libfaketime
     docker compose version >/dev/null 2>&1 || have docker-compose || need docker-compose
     compgen -G '/usr/lib/postgresql/*/bin/initdb' >/dev/null || have initdb || need postgresql
     have mariadbd || [ -x /usr/sbin/mariadbd ] || need mariadb-server-core

@@ -41,7 +41,11 @@ pub use stream::Stream;
 pub use wire::{Packet, Prop, Publish, V5, V31, V311, hex, prop};
 
 /// The library that gives a process another wall clock.
-pub const FAKETIME_LIBRARY: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketime.so.1";
+pub const FAKETIME_LIBRARY: &str = if cfg!(target_arch = "aarch64") {
+    "/usr/lib/aarch64-linux-gnu/faketime/libfaketime.so.1"
+} else {
+    "/usr/lib/x86_64-linux-gnu/faketime/libfaketime.so.1"
+};
 /// The protocol versions that most tests cover.
 pub const VERSIONS: [u8; 3] = [V31, V311, V5];
 
