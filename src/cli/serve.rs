@@ -26,7 +26,22 @@ fn run(sources: &Sources, log_packets: bool) -> Result<(), Failure> {
     if log_packets {
         start_packet_log()?;
     }
-    report_outcome(node::process::run(sources, loaded).map_err(Failure::from), has_file)
+    let outcome = node::process::run(sources, loaded);
+    if outcome.as_ref().is_err_and(node::Error::asks_for_restart) {
+        let Err(error) = restart();
+        warn!(%error, "cannot restart the program");
+    }
+    report_outcome(outcome.map_err(Failure::from), has_file)
+}
+
+/// Runs the program again in this process, so that no supervisor is needed and none sees a failure.
+fn restart() -> std::io::Result<std::convert::Infallible> {
+    use std::os::unix::process::CommandExt as _;
+    info!("restarting");
+    nightjar_telemetry::flush();
+    let mut arguments = std::env::args_os();
+    let mut command = std::process::Command::new(std::env::current_exe()?);
+    Err(command.arg0(arguments.next().unwrap_or_default()).args(arguments).exec())
 }
 
 pub(super) fn start_packet_log() -> Result<(), Failure> {

@@ -5,8 +5,8 @@ use nightjar_base::Owner;
 use nightjar_bridge::BridgeConfig;
 use nightjar_broker::{Broker, ClusterHandle, Handle, OLDEST_SERVED_PROTOCOL};
 use nightjar_cluster::{
-    BridgeAssignment, ClusterSettings, InitialMembers, MAX_CACHED_LOG_BYTES, Member, PROTOCOL, RaftTiming, Security,
-    Status, Tls, TlsFiles, is_restored_after_quarantine, prepare_rejoin, shards_before,
+    BridgeAssignment, ClusterSettings, InitialMembers, MAX_CACHED_LOG_BYTES, Member, PROTOCOL, RaftTiming,
+    RestartForRepair, Security, Status, Tls, TlsFiles, is_restored_after_quarantine, prepare_rejoin, shards_before,
 };
 use nightjar_config::Config;
 use nightjar_platform::clock::Clock;
@@ -160,7 +160,9 @@ impl Membership {
         let (runner, broker) = (Arc::clone(&member), Arc::clone(broker));
         let thread = task::thread("cluster", move || {
             if let Err(error) = runner.run(opened, &broker) {
-                tracing::error!(%error, "this node cannot run as a member of the cluster, and stops");
+                if !RestartForRepair::is(&error) {
+                    tracing::error!(%error, "this node cannot run as a member of the cluster, and stops");
+                }
                 // Sending fails only if the node is stopping, and then nobody waits for the error.
                 let _ = error_sender.send(error);
             }

@@ -128,6 +128,13 @@ pub enum Error {
     System(#[from] std::io::Error),
 }
 
+impl Error {
+    /// Whether the node has stopped only because its repair continues at the next start.
+    pub(crate) fn asks_for_restart(&self) -> bool {
+        matches!(self, Self::System(error) if nightjar_cluster::RestartForRepair::is(error))
+    }
+}
+
 /// A node that has started.
 struct Node {
     shared: Arc<NodeShared>,

@@ -51,7 +51,10 @@ pub(crate) fn run_source(source: ConfigSource, loaded: Loaded, autosave: Option<
         runtime.spawn(exporter.autosave(shared.store.clone(), signal));
     }
     let outcome = runtime.block_on(wait_for_stop(&node, signals));
-    systemd::notify_stopping();
+    // systemd would kill a service that goes on after it has announced its stop.
+    if node.lifecycle.phase() < Phase::Stopping {
+        systemd::notify_stopping();
+    }
     match node.stop(SHUTDOWN_TIMEOUT_MARGIN) {
         // Exiting before the node has stopped is as safe as a crash: no acknowledged message is lost.
         Err(StopError::TimedOut(deadline)) => {

@@ -18,6 +18,7 @@
 //! | `control_group` | commits control operations |
 //! | `cluster_time` | the time that all nodes share |
 //! | `failure_detector` | exchanges heartbeats, feeds the health model, and starts elections |
+//! | `repair` | brings back a node that has lost data or whose disk has filled |
 //! | `local_routes`, `forwarding` | which live messages this node wants; live messages for the clients of other nodes |
 //! | `node_down`, `eviction` | marks silent nodes as down; closes a client's connection at another node |
 //! | `reconcile` | corrects membership, leaders, bridge owners, and the sessions of dead processes |
@@ -42,6 +43,7 @@ mod operator;
 mod peer_addresses;
 pub mod raft;
 mod reconcile;
+mod repair;
 pub mod replication;
 mod requests;
 pub mod rpc;
@@ -60,6 +62,7 @@ pub use crate::operator::queries::QueryHandler;
 pub use crate::operator::reload::NodeReload;
 pub use crate::operator::status::{NodeStatus, Status};
 pub use crate::reconcile::bridge_assignment::BridgeAssignment;
+pub use crate::repair::RestartForRepair;
 pub use crate::rpc::{PROTOCOL, Security, Tls, TlsFiles};
 pub use member::Member;
 pub use raft::RaftTiming;

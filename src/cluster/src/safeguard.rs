@@ -57,6 +57,12 @@ pub(crate) enum Safeguard {
     AllowForLargeEntries,
     /// A follower that waits for committed entries makes the leader repeat the commit index.
     RequestCommitIndex,
+    /// A node that has lost entries or votes helps no majority until it has caught up.
+    DetectLostEntries,
+    /// Publishers at every node wait before a majority runs out of disk space.
+    LimitByMajority,
+    /// A node discards a copy that fills its disk, if the other nodes have all of it.
+    DiscardFullCopy,
 }
 
 #[cfg(test)]

@@ -7,7 +7,8 @@ pub(crate) mod reserve;
 
 use crate::Store;
 use crate::core::Core;
-use crate::space::TemporarySpace;
+use crate::sled::EMPTY_FILE_BYTES;
+use crate::space::{SPACE_PER_STORED_BYTE, TemporarySpace};
 use crate::table_engine::{CompactionStep, EngineError};
 use nightjar_base::Tick;
 use std::sync::Arc;
@@ -21,7 +22,7 @@ const SHORT_DISK_SPACE_AMPLIFICATION: u64 = 3;
 /// The dead space that never triggers a compaction. It equals five sled segments: the first one, plus the four that a
 /// nearly empty database cycles through.
 const TOLERATED_DEAD_BYTES: u64 = 40 << 20;
-/// The dead space that is tolerated instead of [`TOLERATED_DEAD_BYTES`] while checkpoints are paused for lack of disk
+/// The dead space that is tolerated instead of [`TOLERATED_DEAD_BYTES`] while publishers or checkpoints wait for disk
 /// space.
 const FULL_DISK_DEAD_BYTES: u64 = 16 << 20;
 /// Free space that a compaction needs besides the copy: sled fills its last segment when it opens, and the journal
@@ -120,7 +121,7 @@ fn space_advice(core: &Core) -> String {
 }
 
 /// The size of the tables in bytes.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct TableSize {
     pub(crate) live_bytes: u64,
     /// The file size, excluding space preallocated for the next checkpoint.
@@ -138,8 +139,12 @@ impl TableSize {
 
     /// The bytes of new rows that fit into the dead space of the file. sled needs up to three times the size of a row.
     pub(crate) fn reusable_bytes(self) -> u64 {
-        const EMPTY_FILE_BYTES: u64 = 32 << 20;
         (self.file_bytes.saturating_sub(EMPTY_FILE_BYTES) / 3).saturating_sub(self.live_bytes)
+    }
+
+    /// The size of a compaction's copy.
+    fn copy_bytes(self) -> u64 {
+        self.live_bytes + self.live_bytes / 4
     }
 
     fn exceeds(self, amplification: u64, slack_bytes: u64) -> bool {
@@ -206,8 +211,14 @@ impl Compactor {
     }
 
     fn is_bloated(&self, size: TableSize) -> bool {
-        let is_paused = self.core.counters.are_checkpoints_paused.load(Ordering::Relaxed);
-        size.exceeds(MAX_SPACE_AMPLIFICATION, if is_paused { FULL_DISK_DEAD_BYTES } else { TOLERATED_DEAD_BYTES })
+        let core = &self.core;
+        // A copy that does not fit would only release the reserve.
+        let fits = || {
+            let room = core.files.free_space().unwrap_or(0).saturating_add(core.compaction_reserve.bytes());
+            room >= size.copy_bytes() + MIN_WORKING_SPACE_BYTES
+        };
+        size.exceeds(MAX_SPACE_AMPLIFICATION, TOLERATED_DEAD_BYTES)
+            || (core.is_out_of_space() && size.exceeds(SPACE_PER_STORED_BYTE, FULL_DISK_DEAD_BYTES) && fits())
             || (size.exceeds(SHORT_DISK_SPACE_AMPLIFICATION, TOLERATED_DEAD_BYTES) && self.core.is_disk_short())
     }
 
@@ -229,7 +240,7 @@ impl Compactor {
             (status.is_requested, status.is_running) = (false, true);
         }
         self.size_at_start = Some(size);
-        match self.check_space_for_copy(size.live_bytes + size.live_bytes / 4) {
+        match self.check_space_for_copy(size.copy_bytes()) {
             Ok(()) => {
                 tracing::info!(live_bytes = size.live_bytes, file_bytes = size.file_bytes, "compacting the database")
             }
@@ -237,22 +248,22 @@ impl Compactor {
         }
     }
 
-    /// Runs one step of the current compaction. Returns whether the compaction has completed.
+    /// Runs one step of the current compaction.
     ///
     /// # Errors
     /// The reason for a fatal error, after which the tables must not be written.
-    pub(crate) fn step(&mut self) -> Result<bool, String> {
+    pub(crate) fn step(&mut self) -> Result<(), String> {
         self.copy_space.set(self.core.engine.compaction_copy_bytes() + MAX_COPY_GROWTH_BYTES);
         let error = match self.check_space_for_copy(0).map(|()| self.core.engine.compact()) {
-            Ok(Ok(CompactionStep::Copied)) => return Ok(false),
+            Ok(Ok(CompactionStep::Copied)) => return Ok(()),
             Ok(Ok(CompactionStep::Finished)) => None,
             Ok(Err(EngineError::Lost(reason))) => return Err(reason),
             Ok(Err(EngineError::Retry(error))) => Some(error.to_string()),
             Err(error) => Some(error),
         };
-        let is_completed = error.is_none();
         self.finish(error);
-        Ok(is_completed)
+        self.core.measure_allowance();
+        Ok(())
     }
 
     /// Deletes the partial copy of a running compaction at shutdown.

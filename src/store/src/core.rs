@@ -6,15 +6,17 @@ use super::files::{DirectoryLock, Files};
 use super::journal::SegmentList;
 use super::stats::{Counters, HealthCell};
 use crate::account::UsageTotals;
+use crate::allowance::AllowanceState;
 use crate::checkpoint::feed::CheckpointFeed;
 use crate::compaction::CompactionStatus;
 use crate::compaction::reserve::CompactionReserve;
 use crate::group_log::{EntryId, Log, LogEntry};
+use crate::progress::Progress;
 use crate::segment_pool::SegmentPool;
 use crate::state_machine::StateMachine;
 use crate::table_engine::{AppliedState, TableEngine};
 use bytes::Bytes;
-use nightjar_base::ShardId;
+use nightjar_base::{ShardId, Tick};
 use nightjar_platform::thread::{Condvar, Thread};
 use nightjar_shard::{Op, Shard};
 use parking_lot::Mutex;
@@ -185,9 +187,10 @@ pub(crate) struct Core {
     pub(crate) journal_bytes: AtomicU64,
     /// The part of `journal_bytes` that checkpoints can free.
     pub(crate) finished_journal_bytes: AtomicU64,
-    /// Publishers wait for the running checkpoint once the total number of bytes written to the journal exceeds this
-    /// value. It is `u64::MAX` unless disk space is low.
-    pub(crate) journal_write_limit: AtomicU64,
+    pub(crate) allowance: AllowanceState,
+    pub(crate) progress: Progress,
+    /// When a snapshot from another node was last refused for lack of disk space, unless one was installed since.
+    pub(crate) snapshot_refused_at: Mutex<Option<Tick>>,
     pub(crate) checkpoint_signal: Mutex<CheckpointSignal>,
     pub(crate) checkpoint_wakeup: Condvar,
     pub(crate) compaction_status: Mutex<CompactionStatus>,
@@ -273,6 +276,8 @@ impl Core {
     pub(crate) fn update_state_totals(&self, group: usize, state: &dyn StateMachine) {
         self.raise_protocol(state.protocol());
         let size = state.overlay_bytes();
+        let growth = size.saturating_sub(self.overlay_bytes_by_group[group][0].load(Ordering::Relaxed));
+        Counters::add(&self.allowance.change_growth, growth as u64);
         let sums = [(&self.overlay_bytes, size), (&self.unbounded_overlay_bytes, size - state.bounded_overlay_bytes())];
         for ((sum, size), share) in sums.into_iter().zip(&self.overlay_bytes_by_group[group]) {
             // Wrapping arithmetic keeps the sum correct in any order of updates.
@@ -283,9 +288,14 @@ impl Core {
         }
     }
 
-    /// Whether a checkpoint should start before its interval has passed.
-    pub(crate) fn needs_checkpoint(&self) -> bool {
-        self.overlay_bytes.load(Ordering::Relaxed) > self.config.checkpoint_overlay_bytes || self.is_journal_large()
+    /// Requests a checkpoint if memory or disk space needs one before its interval has passed. Call this after writes,
+    /// without holding a shard's lock.
+    pub(crate) fn request_checkpoint_if_needed(&self) {
+        self.measure_allowance_if_due();
+        if self.overlay_bytes.load(Ordering::Relaxed) > self.config.checkpoint_overlay_bytes || self.is_journal_large()
+        {
+            self.request_checkpoint();
+        }
     }
 
     /// Refreshes the cached journal sizes.
@@ -303,15 +313,6 @@ impl Core {
     /// Whether publishers must be slowed down until segments are freed.
     pub(crate) fn is_journal_too_large(&self) -> bool {
         self.finished_journal_bytes.load(Ordering::Relaxed) > self.journal_budget()
-    }
-
-    /// Whether publishers have written more during a checkpoint than its space budget allows.
-    pub(crate) fn exceeds_write_limit(&self) -> bool {
-        let planned = self.journal_write_limit.load(Ordering::Relaxed);
-        planned != u64::MAX
-            && self.counters.journal_bytes_written.load(Ordering::Relaxed)
-                + self.pending_submission_bytes.load(Ordering::Relaxed) as u64
-                > planned
     }
 
     /// Whether the changes in memory are twice the size that starts a checkpoint. The tables cannot keep up then,

@@ -132,6 +132,12 @@ impl FoundEntry {
         matches!(self.payload, FoundPayload::Cached(_))
     }
 
+    /// The entry, with an empty payload unless that is cached.
+    pub(crate) fn into_outline(self) -> LogEntry {
+        let payload = if let FoundPayload::Cached(bytes) = self.payload { bytes } else { Bytes::new() };
+        LogEntry { point: self.point, content: self.content, payload }
+    }
+
     fn location(&self) -> Option<DiskLocation> {
         match self.payload {
             FoundPayload::Cached(_) => None,

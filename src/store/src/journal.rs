@@ -363,6 +363,10 @@ impl Journal {
         Ok(())
     }
 
+    pub(crate) fn last_synced_record(&self) -> u64 {
+        self.last_synced_record_number
+    }
+
     pub(crate) fn is_synced(&self) -> bool {
         self.last_synced_record_number + 1 == self.next_record_number
     }

@@ -17,7 +17,7 @@
 //! | `open`, `shutdown` | starts and stops the threads |
 //! | `checkpoint`, `table_engine`, `sled` | the tables, and the checkpoints that write them |
 //! | `compaction` | returns the dead space of the tables to the file system |
-//! | `space` | decides when the disk is short, and reports what uses it |
+//! | `allowance`, `space` | limits what publishers write; decides when the disk is short, and reports what uses it |
 //! | `state_machine` | the store's interface to a shard or the control group |
 //! | `unlocked_reads` | reads the tables without holding a shard lock |
 //! | `protocol` | the active protocol version, which decides what is written |
@@ -26,10 +26,12 @@
 //! | `contents`, `export` | offline reads of a possibly damaged directory, as state or as raw rows |
 //! | `quarantine` | moves damaged or unused data aside |
 //! | `group_log`, `log_writer`, `replicated` | the same journal and state for Raft groups |
+//! | `progress` | reveals that a cluster node has lost records, and discards a copy that cannot catch up |
 //! | `snapshot`, `snapshot_copy`, `snapshot_install` | Raft snapshots for followers that are too far behind |
 //! | `status`, `stats`, `latency`, `files` | congestion, health and statistics, and the file system interface |
 
 mod account;
+mod allowance;
 mod backup;
 mod checkpoint;
 mod compaction;
@@ -45,6 +47,7 @@ mod journal;
 mod latency;
 mod log_writer;
 mod open;
+mod progress;
 mod protocol;
 mod quantity;
 mod quarantine;
@@ -81,6 +84,7 @@ pub use crate::sled::install_recovery_guard;
 pub use crate::snapshot_copy::{SnapshotCopy, SnapshotReader};
 pub use crate::space::{SPACE_PER_STORED_BYTE, SpaceUsage, TemporarySpace, short_disk_threshold};
 pub use account::Full;
+pub use allowance::{Allowance, WriteLimit};
 pub use backup::ShardTotals;
 pub use compaction::DiskUsage;
 pub use config::{Durability, Fatal, StoreConfig};
@@ -91,6 +95,7 @@ pub use export::export;
 pub use latency::{BUCKET_BOUNDS_MICROS, Latency};
 pub use nightjar_proposals::Batch;
 pub use open::{InitialGroupState, RecoveredStore, Replication};
+pub use progress::ProgressMark;
 pub use quantity::quantity;
 pub use quarantine::{CLUSTER_NOTE, find_aside, set_aside, set_aside_within};
 pub use restore::{Restoration, RestoredShard};

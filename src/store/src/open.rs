@@ -15,10 +15,12 @@ use super::stats::{Counters, HealthCell};
 use super::writer::{JournalThread, STANDALONE_RAFT_TERM};
 use super::{DiscardEffects, EffectHandler, Store, StoreError, log_writer};
 use crate::account::UsageTotals;
+use crate::allowance::AllowanceState;
 use crate::backup::ShardTotals;
 use crate::checkpoint::feed::CheckpointFeed;
 use crate::compaction::reserve::CompactionReserve;
 use crate::group_log::{EntryId, Log};
+use crate::progress::{Progress, ProgressState, finish_discard};
 use crate::replicated::{Applier, SubmissionQueue};
 use crate::segment_pool::{SegmentPool, free_space_for_start};
 use crate::table_engine::{AppliedState, MemoryEngine, StoreIdentity, TableEngine, split_into_write_chunks};
@@ -94,6 +96,8 @@ impl RecoveredStore {
         let lock = DirectoryLock::acquire(&config.folder)?;
         finish_pending_moves(files)?;
         recover_interrupted_restore(files)?;
+        finish_discard(&**files)
+            .map_err(|source| StoreError::io("cannot discard the data in", &config.folder, source))?;
         Self::open_locked(config.clone(), files, Some(lock), initial_protocol)
     }
 
@@ -123,10 +127,14 @@ impl RecoveredStore {
     ) -> Result<Self, StoreError> {
         let failed = |source| StoreError::io("cannot prepare the journal in", config.folder.clone(), source);
         let segments = Arc::new(SegmentList::default());
-        let new_identity =
-            StoreIdentity { node_id: config.node.unwrap_or_else(entropy::u64), shard_count: config.shards };
+        let progress = ProgressState::read(&*files);
+        let new_identity = progress.as_ref().and_then(ProgressState::identity_to_keep).unwrap_or_else(|| {
+            StoreIdentity { node_id: config.node.unwrap_or_else(entropy::u64), shard_count: config.shards }
+        });
         let RecoveredState { identity, shards, applied_states, logs, journal_end } =
             recover(&*files, &*engine, &segments, new_identity)?;
+        let progress = Progress::new(Arc::clone(&files), progress, identity, journal_end.next_record_number - 1)
+            .map_err(failed)?;
         let segment_pool = SegmentPool::open(
             Arc::clone(&files),
             config.segment_bytes,
@@ -158,20 +166,22 @@ impl RecoveredStore {
         if StoreIdentity::read(&*engine).map_err(|error| tables_error(&*files, error))?.is_none() {
             engine.write(&[identity.to_row()]).map_err(|error| tables_error(&*files, error.into()))?;
         }
-        let core =
-            new_core(config, identity.node_id, files, engine, (segment_pool, segments), (shards, applied_states), lock);
+        let journal_parts = (segment_pool, segments, progress);
+        let core = new_core(config, identity.node_id, files, engine, journal_parts, (shards, applied_states), lock);
         core.raise_protocol(protocol);
         Ok(Self { store: Store { core: Arc::new(core) }, journal: Some(journal), logs })
     }
 
     fn in_memory(config: StoreConfig, protocol: u16) -> Result<Self, StoreError> {
         let files: Arc<dyn Files> = Arc::new(super::files::NoFiles);
-        let segment_pool = SegmentPool::open(Arc::clone(&files), 0, 0, 0, 0)
-            .map_err(|source| StoreError::io("cannot prepare", config.folder.clone(), source))?;
+        let failed = |source| StoreError::io("cannot prepare", config.folder.clone(), source);
+        let segment_pool = SegmentPool::open(Arc::clone(&files), 0, 0, 0, 0).map_err(failed)?;
+        let identity = StoreIdentity { node_id: entropy::u64(), shard_count: config.shards };
+        let progress = Progress::new(Arc::clone(&files), None, identity, 0).map_err(failed)?;
         let shards: Vec<Shard> = (0..config.shards).map(|number| Shard::new(ShardId(number))).collect();
         let engine = Arc::new(MemoryEngine::default());
-        let (journal_parts, state) = ((segment_pool, Arc::new(SegmentList::default())), (shards, Vec::new()));
-        let core = new_core(config, entropy::u64(), files, engine, journal_parts, state, None);
+        let (journal_parts, state) = ((segment_pool, Arc::new(SegmentList::default()), progress), (shards, Vec::new()));
+        let core = new_core(config, identity.node_id, files, engine, journal_parts, state, None);
         core.raise_protocol(protocol);
         Ok(Self { store: Store { core: Arc::new(core) }, journal: None, logs: None })
     }
@@ -198,6 +208,7 @@ impl RecoveredStore {
         if has_journal {
             resume_session_expiry(&core.config.folder)?;
         }
+        core.measure_allowance();
         let segment_pool = Arc::clone(&core.segment_pool);
         let writer = JournalThread::new(Arc::clone(core), handler, self.journal);
         let checkpointer = Scheduler::new(Arc::clone(core));
@@ -388,7 +399,7 @@ fn new_core(
     node: u64,
     files: Arc<dyn Files>,
     engine: Arc<dyn TableEngine>,
-    (segment_pool, segments): (Arc<SegmentPool>, Arc<SegmentList>),
+    (segment_pool, segments, progress): (Arc<SegmentPool>, Arc<SegmentList>, Progress),
     (shards, mut applied_states): (Vec<Shard>, Vec<AppliedState>),
     lock: Option<DirectoryLock>,
 ) -> Core {
@@ -420,7 +431,9 @@ fn new_core(
         journal_bytes: AtomicU64::new(0),
         checkpoint_in_progress_bytes: AtomicUsize::new(0),
         finished_journal_bytes: AtomicU64::new(0),
-        journal_write_limit: AtomicU64::new(u64::MAX),
+        allowance: AllowanceState::unlimited(),
+        progress,
+        snapshot_refused_at: Mutex::default(),
         checkpoint_signal: Mutex::new(CheckpointSignal::default()),
         checkpoint_wakeup: Condvar::default(),
         compaction_status: Mutex::default(),

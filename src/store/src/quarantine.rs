@@ -2,6 +2,7 @@
 
 use super::export::lock_data_directory;
 use super::files::{DirectoryLock, DiskFiles, Files, create_directory, sync_directory};
+use super::progress::PROGRESS_FILE;
 use super::sled::is_database_directory;
 use super::{StoreError, segment, snapshot};
 use nightjar_base::ShardId;
@@ -103,12 +104,16 @@ fn free_unused_store_path(directory: &Path) -> PathBuf {
 pub(crate) fn is_store_data(entry: &DirEntry) -> bool {
     let name = entry.file_name();
     let Some(name) = name.to_str() else { return false };
-    let group = name.strip_prefix("snapshot-").and_then(|number| u16::from_str_radix(number, 16).ok());
-    let is_snapshot = group.is_some_and(|group| snapshot::file_name(ShardId(group)) == name);
     match entry.path().is_dir() {
         true => is_database_directory(name),
-        false => is_snapshot || segment::parse_file_name(name).is_some() || name == CLUSTER_NOTE,
+        false => is_store_file(name) || name == CLUSTER_NOTE || name == PROGRESS_FILE,
     }
+}
+
+/// Whether `name` is a journal segment or a snapshot file.
+pub(crate) fn is_store_file(name: &str) -> bool {
+    let group = name.strip_prefix("snapshot-").and_then(|number| u16::from_str_radix(number, 16).ok());
+    group.is_some_and(|group| snapshot::file_name(ShardId(group)) == name) || segment::parse_file_name(name).is_some()
 }
 
 /// Whether `name` is a subdirectory that holds a quarantined or unused store, even if the move is unfinished.

@@ -5,6 +5,7 @@
 use crate::compaction::reserve::COMPACTION_RESERVE_FILE;
 use crate::files::{BACKGROUND_IO_STEP_BYTES, Files, is_disk_full};
 use crate::journal::JournalSize;
+use crate::progress::PROGRESS_FILE;
 use nightjar_platform::thread::Condvar;
 use parking_lot::Mutex;
 use std::io;
@@ -33,7 +34,8 @@ const FILL_BLOCK_BYTES: usize = 256 << 10;
 /// whether there were any.
 pub(crate) fn free_space_for_start(files: &dyn Files) -> bool {
     let found = files.list().unwrap_or_default().into_iter().map(|(name, _)| name);
-    found.filter(|name| is_preallocated(name)).filter(|name| files.remove(name).is_ok()).count() > 0
+    let found = found.filter(|name| is_preallocated(name) && name != PROGRESS_FILE);
+    found.filter(|name| files.remove(name).is_ok()).count() > 0
 }
 
 /// Whether a file exists only to reserve disk space.
@@ -111,8 +113,9 @@ impl SegmentPool {
                 state.reserve_file_bytes = if is_wanted { length } else { 0 };
             } else if name == START_RESERVE_FILE {
                 state.has_start_reserve = length == pool.start_reserve_length();
-            } else if let Some(number) =
-                name.strip_prefix(SPARE_FILE_PREFIX).filter(|_| name != COMPACTION_RESERVE_FILE)
+            } else if let Some(number) = name
+                .strip_prefix(SPARE_FILE_PREFIX)
+                .filter(|_| name != COMPACTION_RESERVE_FILE && name != PROGRESS_FILE)
             {
                 state.next_spare_number = number
                     .parse()
@@ -153,8 +156,12 @@ impl SegmentPool {
 
     /// The size of the files that can be deleted when the disk is full.
     pub(crate) fn spare_bytes(&self) -> u64 {
-        let state = self.state.lock();
-        state.spare_files.iter().map(|(_, length)| length).sum::<u64>() + state.reserve_file_bytes
+        self.spare_segment_bytes() + self.state.lock().reserve_file_bytes
+    }
+
+    /// The size of the files that are ready to become segments.
+    pub(crate) fn spare_segment_bytes(&self) -> u64 {
+        self.state.lock().spare_files.iter().map(|(_, length)| length).sum()
     }
 
     /// The journal's maximum size: a quarter of the available space, because the tables need space too.

@@ -42,6 +42,8 @@ use std::sync::atomic::{AtomicI64, Ordering};
 /// The length of sled's segments. It is large because sled stores a page above a quarter of a segment in a separate
 /// file, which it never syncs. A page can have more than 16 rows, with topics of up to 64 KiB.
 const SLED_SEGMENT_BYTES: usize = 8 << 20;
+/// A nearly empty database cycles through four segments.
+pub(crate) const EMPTY_FILE_BYTES: u64 = 4 * SLED_SEGMENT_BYTES as u64;
 /// sled's log is synced whenever its end passes a multiple of this size, which includes every segment boundary. That is
 /// needed because sled overwrites an old segment as soon as its rows are in a completed segment, even an unsynced one.
 /// sled never overwrites a segment within a batch, which matters because even a few small rows can cause pages of large
@@ -344,6 +346,10 @@ impl TableEngine for SledEngine {
         let Ok(file) = std::fs::metadata(self.directory.join("db")) else { return (0, 0) };
         let allocated = file.blocks() * 512;
         (allocated, allocated.saturating_sub(file.len()))
+    }
+
+    fn empty_file_bytes(&self) -> u64 {
+        EMPTY_FILE_BYTES
     }
 
     fn reopen(&self) -> Result<(), EngineError> {

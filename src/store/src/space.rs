@@ -5,10 +5,11 @@
 //! ```
 //! Streams and dead letters stop growing on a short disk, which leaves the margin to the queues.
 
-use crate::Store;
 use crate::compaction::TableSize;
 use crate::core::Core;
 use crate::quarantine::quarantined_bytes;
+use crate::segment_pool::CHECKPOINT_JOURNAL_BYTES;
+use crate::{Health, Store};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -18,6 +19,8 @@ pub const SPACE_PER_STORED_BYTE: u64 = 2;
 /// Two segments of sled, whose file grows by whole segments.
 const MIN_MARGIN_BYTES: u64 = 16 << 20;
 const MAX_MARGIN_BYTES: u64 = 768 << 20;
+/// How long a refused snapshot counts as a lack of space, while the leader sends it again.
+const SNAPSHOT_RETRY_MS: u64 = 30_000;
 
 /// The free space below which a disk of `capacity` bytes is short. `own_bytes` is the part of the disk that other files
 /// leave to the store.
@@ -128,12 +131,17 @@ impl Core {
     /// sending a snapshot. The log must not make the disk short.
     pub(crate) fn log_bytes_for_offline_nodes(&self) -> u64 {
         let (budget, journal) = (self.journal_budget(), self.segments.size());
-        if self.counters.are_checkpoints_paused.load(Ordering::Relaxed) {
+        if self.is_out_of_space() {
             return budget / 4;
         }
-        let margin = self.files.capacity().map_or(0, margin_bytes);
+        let margin = self.disk_margin().unwrap_or(0);
         let room = (journal.used_bytes - journal.freeable_bytes).saturating_add_signed(self.disk_headroom());
         budget.max(TableSize::measure(self).live_bytes).min(room.saturating_sub(margin)).max(budget / 4)
+    }
+
+    /// See [`Store::disk_margin`]. `None` if the size of the disk is unknown.
+    pub(crate) fn disk_margin(&self) -> Option<u64> {
+        self.files.capacity().map(margin_bytes)
     }
 
     pub(crate) fn is_disk_short(&self) -> bool {
@@ -151,7 +159,7 @@ impl Store {
     /// The headroom that optional data must leave, so that it does not make the disk short.
     #[must_use]
     pub fn disk_margin(&self) -> u64 {
-        self.core.files.capacity().map_or(0, margin_bytes)
+        self.core.disk_margin().unwrap_or(0)
     }
 
     /// Sets the free space below which the broker rejects messages. The disk is short before that point.
@@ -170,6 +178,24 @@ impl Store {
     pub fn history_bytes(&self) -> u64 {
         let (streams, dead_letters) = self.core.history_bytes();
         streams + dead_letters
+    }
+
+    /// Whether a lack of disk space keeps this node from storing the log, a checkpoint or a snapshot.
+    #[must_use]
+    pub fn lacks_space_to_follow(&self) -> bool {
+        let core = &self.core;
+        matches!(self.health(), Health::Stalled { .. })
+            || core.counters.are_checkpoints_paused.load(Ordering::Relaxed)
+            || core.snapshot_refused_at.lock().is_some_and(|at| core.config.clock.tick().since(at) < SNAPSHOT_RETRY_MS)
+    }
+
+    /// The disk space that is missing for a new copy of `data_bytes`, if this copy is discarded first.
+    #[must_use]
+    pub fn missing_space_for_new_copy(&self, data_bytes: u64) -> u64 {
+        let (core, disk) = (&self.core, self.disk_usage());
+        let own = disk.allocated_bytes + disk.journal_allocated_bytes + core.compaction_reserve.bytes();
+        let empty = core.engine.empty_file_bytes() + CHECKPOINT_JOURNAL_BYTES.min(4 * core.config.segment_bytes);
+        (SPACE_PER_STORED_BYTE * data_bytes + empty).saturating_sub(own.saturating_add(self.free_space().unwrap_or(0)))
     }
 
     /// What uses the disk, on which the caller has found `backups` bytes of backups.

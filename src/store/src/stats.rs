@@ -50,6 +50,8 @@ pub struct Stats {
     pub tables_errors: u64,
     /// Whether checkpoints wait for free disk space.
     pub checkpoint_held: bool,
+    /// Whether publishers wait for disk space, which in a cluster may be that of other nodes.
+    pub lacks_space: bool,
     /// Bytes of journal that a recovery would read.
     pub journal_bytes: u64,
     /// The value of `journal_bytes` above which publishers are slowed down.

@@ -4,32 +4,44 @@ use crate::{Health, Stats, Store};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 impl Store {
-    /// Whether to stop reading from publishers: too much is pending, the journal is over its budget, or it cannot be
-    /// written.
+    /// Whether to stop reading from publishers: the store is [full](Self::is_full), or its journal is over its budget.
     #[must_use]
     pub fn congested(&self) -> bool {
-        self.exceeds_memory_limits() || self.is_behind_with_checkpoints() || !self.core.health.is_writable()
+        self.is_full() || self.core.is_journal_too_large()
+    }
+
+    /// Whether the store is congested because changes accumulate in memory.
+    #[must_use]
+    pub fn is_behind_with_writes(&self) -> bool {
+        self.core.pending_submission_bytes.load(Ordering::Relaxed) > self.core.config.pending_bytes
+            || self.awaits_checkpoint()
+    }
+
+    /// Whether the changes in memory exceed their limit, and the disk has room for their checkpoint.
+    #[must_use]
+    pub fn awaits_checkpoint(&self) -> bool {
+        self.core.is_overlay_too_large() && self.is_writable() && !self.lacks_space_to_follow()
     }
 
     /// Whether the store is congested because checkpoints lag. Unlike pending submissions, this lag builds up
     /// regardless of which node receives the messages.
     #[must_use]
     pub fn is_behind_with_checkpoints(&self) -> bool {
-        self.core.is_overlay_too_large() || self.core.is_journal_too_large() || self.core.exceeds_write_limit()
+        self.core.is_overlay_too_large() || self.core.is_journal_too_large()
     }
 
     /// Whether memory or disk space is too low to accept even one more message from each publisher.
     #[must_use]
     pub fn is_full(&self) -> bool {
-        self.exceeds_memory_limits() || self.lacks_space()
+        self.exceeds_memory_limits() || !self.core.has_allowance() || self.lacks_space()
     }
 
-    /// Whether the store is congested because its disk is nearly full or not writable.
+    /// Whether the store is congested until data is deleted or disk space is added.
     #[must_use]
     pub fn lacks_space(&self) -> bool {
         !self.core.health.is_writable()
-            || self.core.exceeds_write_limit()
-            || (self.core.counters.are_checkpoints_paused.load(Ordering::Relaxed) && self.congested())
+            || self.core.allowance.blocks_publishers()
+            || (self.core.counters.are_checkpoints_paused.load(Ordering::Relaxed) && self.is_behind_with_checkpoints())
     }
 
     /// Whether the pending submissions, or the changes that await a checkpoint, exceed their memory limit.
@@ -75,6 +87,7 @@ impl Store {
             journal_budget: self.core.journal_budget(),
             overlay_bytes: self.core.overlay_bytes.load(Ordering::Relaxed) as u64,
             pending_bytes: self.core.pending_submission_bytes.load(Ordering::Relaxed) as u64,
+            lacks_space: self.lacks_space(),
             ..self.core.counters.read()
         }
     }

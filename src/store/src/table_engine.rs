@@ -37,6 +37,10 @@ pub(crate) trait TableEngine: Tables + Send + Sync {
     fn size(&self) -> (u64, u64) {
         (0, 0)
     }
+    /// The disk space that the tables need even for very few rows.
+    fn empty_file_bytes(&self) -> u64 {
+        0
+    }
     /// Reads every row if an earlier read has found damage. A normal start does not read message payloads, so without
     /// this check, a cluster node would never replace the damaged ones.
     fn verify_if_suspect(&self) -> Result<(), TablesError> {

@@ -265,9 +265,7 @@ impl JournalThread {
             // Ignore the result, because the checkpoint thread may have stopped waiting.
             let _ = checkpoint_job.done_sender.try_send(());
         }
-        if self.core.needs_checkpoint() {
-            self.core.request_checkpoint();
-        }
+        self.core.request_checkpoint_if_needed();
     }
 
     /// Moves whole submissions into `ops_by_shard` until the record is full.
@@ -352,6 +350,8 @@ impl JournalThread {
                 Ok(location) => break location,
                 Err(AppendError::Broken(error)) => return Err(write_failure_reason(&error)),
                 Err(AppendError::Full(error)) => {
+                    // Stop the publishers before the reserve is released.
+                    self.core.measure_allowance();
                     if !self.core.segment_pool.delete_reserve_and_spares() {
                         // Do not report the wait for space as disk latency.
                         self.core.counters.write_started_micros.store(0, Ordering::Relaxed);
@@ -391,6 +391,9 @@ impl JournalThread {
                 AppendError::Full(error) | AppendError::Broken(error) => write_failure_reason(&error),
             })?;
             Counters::add(&self.core.counters.sync_count, 1);
+            if self.core.replicated.get().is_some() {
+                self.core.progress.record_sync(journal.last_synced_record());
+            }
         }
         self.unsynced_bytes = 0;
         Ok(())

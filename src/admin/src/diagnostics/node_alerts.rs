@@ -125,8 +125,11 @@ fn add_store_alerts(facts: &NodeFacts, found: &mut Vec<Alert>) {
             found.push(disk_space_alert("not_durable", &text, facts));
         }
         Health::Writable if facts.has_backpressure && facts.checkpoint_waits_for_space => {
-            let text = "Publishers are blocked: the remaining disk space is reserved for delivering stored messages.";
-            found.push(disk_space_alert("publishers_held_back", text, facts));
+            let place = if facts.node.is_some() { " of most nodes" } else { "" };
+            let text = format!(
+                "Publishers are blocked: the remaining disk space{place} is reserved for delivering stored messages."
+            );
+            found.push(disk_space_alert("publishers_held_back", &text, facts));
         }
         Health::Writable if facts.has_backpressure => {
             let text = "Publishers are under backpressure because storage cannot keep up.";

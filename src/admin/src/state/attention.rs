@@ -98,7 +98,7 @@ impl AdminState {
             disk: self.handle.operator().disk_usage(),
             is_disk_short: self.handle.operator().is_disk_short(),
             space: self.space_usage(),
-            checkpoint_waits_for_space: snapshot.store.checkpoint_held,
+            checkpoint_waits_for_space: snapshot.store.checkpoint_held || snapshot.store.lacks_space,
             queued_bytes: snapshot.queued.bytes,
             hours_until_disk_full: self.history.lock().hours_until_disk_full(),
             memory: snapshot.memory,

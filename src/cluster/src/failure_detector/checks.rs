@@ -6,7 +6,7 @@ use crate::health::leadership::GroupHealth;
 use crate::health::report::LeaderSlowness;
 use crate::health::slow_leader::{self, LeaderLogProgress};
 use crate::health::stall::{self, StallReason};
-use crate::health::view::HealthView;
+use crate::health::view::{HealthView, NodeHealth};
 use crate::raft::Group;
 use crate::rpc::payload_time_allowance;
 use crate::safeguard::Safeguard;
@@ -23,6 +23,7 @@ impl FailureDetector {
         let view = self.health.health_snapshot();
         barriers.record_unreachable_pairs(&view.unreachable_node_pairs());
         groups.set_sync_ms(view.slowest_sync_ms());
+        self.limit_publishers(&view);
         let has_leader =
             |group: &Arc<Group>| group.leader().is_some_and(|leader| view.can_lead(leader, &group.members()));
         let all_have_leaders = groups.shards().all(has_leader);
@@ -49,7 +50,16 @@ impl FailureDetector {
                 serves && report.condition.is_healthy() && report.condition.shortage < Shortage::Messages
             })
         };
-        if lags && another_keeps_up() && Safeguard::GiveUpWhenCheckpointsLag.is_on() {
+        // If the cluster needs this node for a majority, it has to go on storing, and its consumers can free space.
+        let others_keep_up = || {
+            let keeps_up =
+                |id, other: &NodeHealth| id != node.id && other.condition().is_some_and(|it| it.is_healthy());
+            groups.all().all(|group| view.is_voter_majority(&group.members(), keeps_up)) && another_keeps_up()
+        };
+        if groups.trust().is_in_repair() {
+            return Some(StallReason::Repair);
+        }
+        if lags && others_keep_up() && Safeguard::GiveUpWhenCheckpointsLag.is_on() {
             return Some(StallReason::Checkpoints);
         }
         let timeout_ms = self.health.timeouts().stalled_after_ms();

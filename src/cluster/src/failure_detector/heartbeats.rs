@@ -78,17 +78,19 @@ impl FailureDetector {
 
     async fn send_heartbeat(self: Arc<Self>, peer: NodeId) {
         let HealthMonitor { node, peers, replicator_state, .. } = &*self.health;
-        let report = encode(&self.build_own_report());
+        let report = encode(&self.build_own_report(peer));
         let sent_at = node.clock.tick();
         let is_padded = Safeguard::PadHeartbeats.is_on() && peers.lock().needs_padding(peer, sent_at);
         let request = ClusterRequest::Heartbeat.request_for_node(if is_padded { pad_report(report) } else { report });
         let timeout = Duration::from_millis(self.health.timeouts().suspect_after_ms());
         let answer = self.rpc_client.call(peer, ConnectionClass::Heartbeat, request, timeout).await;
+        let answer = answer.map(decode);
+        let storage = answer.as_ref().ok().and_then(|report| Some(report.as_ref()?.storage));
         let has_changed = {
             let mut peers = peers.lock();
             let now = node.clock.tick();
             let suspected_before = peers.suspected_nodes(now);
-            match answer.map(decode) {
+            match answer {
                 Ok(Some(report)) => {
                     replicator_state.large_entries.record_reported_extension(report.large_entry_ms, now);
                     peers.on_heartbeat_reply(peer, report, now);
@@ -103,6 +105,7 @@ impl FailureDetector {
             }
             peers.suspected_nodes(now) != suspected_before
         };
+        storage.into_iter().for_each(|storage| self.record_storage_report(peer, storage));
         if has_changed {
             self.request_heartbeat_round();
             self.invalidate_routes();
@@ -115,6 +118,7 @@ impl FailureDetector {
     pub(crate) fn handle_heartbeat(&self, from: NodeId, payload: Bytes) -> Result<Bytes, RemoteError> {
         let malformed = || RemoteError::new(error_code::HEARTBEAT_MALFORMED, "malformed health report");
         let report = decode(payload).ok_or_else(malformed)?;
+        self.record_storage_report(from, report.storage);
         let has_changed = {
             let mut peers = self.health.peers.lock();
             let now = self.health.node.clock.tick();
@@ -127,11 +131,11 @@ impl FailureDetector {
         }
         self.time.synchronize();
         self.start_due_elections();
-        Ok(encode(&self.build_own_report()))
+        Ok(encode(&self.build_own_report(from)))
     }
 
-    /// The report to send to other nodes.
-    fn build_own_report(&self) -> HealthReport {
+    /// The report to send to `peer`.
+    fn build_own_report(&self, peer: NodeId) -> HealthReport {
         let HealthMonitor { node, broker, groups, replicator_state, .. } = &*self.health;
         let mut own = std::mem::take(&mut self.health.health_snapshot().node_mut(node.id).report);
         let now = node.clock.tick();
@@ -146,6 +150,7 @@ impl FailureDetector {
             led_groups: groups.all().filter(|group| group.leads()).map(|group| group.id()).collect(),
             system_clock: Wall(node.clock.machine_start_time().0.saturating_add(now.0)),
             has_no_clients_left: broker.is_emptied(),
+            storage: self.storage_report_for(peer),
             ..own
         }
     }

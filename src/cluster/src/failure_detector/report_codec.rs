@@ -1,9 +1,10 @@
 //! The wire format of health reports.
 
-use crate::health::report::{HealthReport, LeaderSlowness, ReportedClusterTime};
+use crate::health::report::{HealthReport, LeaderSlowness, ReportedClusterTime, StorageReport};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use nightjar_base::{NodeId, ShardId, Wall};
 use nightjar_broker::Shortage;
+use nightjar_store::{Allowance, ProgressMark};
 
 // Optional fields of a report are encoded as tags within its list of the groups that the node leads. No group has a
 // tag's number, so older releases ignore a tag that has no value after it.
@@ -23,8 +24,8 @@ const TAG_LATE_SHARD: u16 = u16::MAX - 5;
 const TAG_SHORTAGE: u16 = u16::MAX - 6;
 /// Precedes the milliseconds by which timeouts are extended while a large log entry is replicated.
 const TAG_LARGE_ENTRY_MS: u16 = u16::MAX - 7;
-/// Marks the rest of the report as padding.
-const TAG_PADDING: u16 = u16::MAX - 8;
+/// Precedes the [`StorageReport`] and the padding. Older releases ignore all of that, and send only zeros there.
+const TAG_STORAGE: u16 = u16::MAX - 8;
 /// Marks a node that has recently committed slowly as a leader.
 const TAG_SLOW_LEADER: u16 = u16::MAX - 9;
 /// Marks a node whose checkpoints have recently caused backpressure.
@@ -48,7 +49,6 @@ const PADDING_BYTES: usize = 1_500;
 /// Pads an encoded report, so that it crosses only links that carry full-size packets.
 pub(super) fn pad_report(report: Bytes) -> Bytes {
     let mut out = BytesMut::from(report);
-    out.put_u16_le(TAG_PADDING);
     out.put_bytes(0, PADDING_BYTES);
     out.freeze()
 }
@@ -108,7 +108,25 @@ pub(super) fn encode(report: &HealthReport) -> Bytes {
         out.put_u16_le(TAG_LARGE_ENTRY_MS);
         out.put_u16_le(report.large_entry_ms);
     }
+    let StorageReport { allowance, data_bytes, progress, receiver_progress } = report.storage;
+    out.put_u16_le(TAG_STORAGE);
+    out.put_u8(allowance.is_exhausted.into());
+    // The allowance is inverted, so that zeros mean no limit.
+    for number in [!allowance.bytes, !allowance.max_bytes, data_bytes, progress.0, receiver_progress.0] {
+        out.put_u64_le(number);
+    }
     out.freeze()
+}
+
+fn decode_storage(bytes: &mut Bytes) -> Option<StorageReport> {
+    let is_exhausted = bytes.try_get_u8().ok()? != 0;
+    let mut number = || bytes.try_get_u64_le().ok();
+    Some(StorageReport {
+        allowance: Allowance { bytes: !number()?, max_bytes: !number()?, is_exhausted },
+        data_bytes: number()?,
+        progress: ProgressMark(number()?),
+        receiver_progress: ProgressMark(number()?),
+    })
 }
 
 pub(super) fn decode(mut bytes: Bytes) -> Option<HealthReport> {
@@ -139,7 +157,7 @@ pub(super) fn decode(mut bytes: Bytes) -> Option<HealthReport> {
                 report.condition.shortage = *SHORTAGES_BY_CODE.get(usize::from(bytes.try_get_u8().ok()?))?
             }
             TAG_LARGE_ENTRY_MS => report.large_entry_ms = bytes.try_get_u16_le().ok()?,
-            TAG_PADDING => break,
+            TAG_STORAGE => return Some(HealthReport { storage: decode_storage(&mut bytes)?, ..report }),
             group => drop(report.led_groups.insert(ShardId(group))),
         }
     }
@@ -150,6 +168,12 @@ pub(super) fn decode(mut bytes: Bytes) -> Option<HealthReport> {
 mod tests {
     use super::*;
     use crate::health::report::ServingCondition;
+
+    #[test]
+    fn the_padding_of_an_older_release_sets_no_limit() {
+        let padded = pad_report([&[0; 10][..], &TAG_STORAGE.to_le_bytes()].concat().into());
+        assert_eq!(decode(padded), Some(HealthReport::default()));
+    }
 
     #[test]
     fn health_reports_are_encoded_exactly() {
@@ -167,7 +191,13 @@ mod tests {
             slowness: Some(LeaderSlowness::Commits),
             ..with_time.clone()
         };
-        let emptied = HealthReport { has_no_clients_left: true, is_witness: true, ..basic.clone() };
+        let storage = StorageReport {
+            allowance: Allowance { bytes: 0, max_bytes: 7, is_exhausted: true },
+            data_bytes: 8,
+            progress: ProgressMark(9),
+            receiver_progress: ProgressMark(10),
+        };
+        let emptied = HealthReport { has_no_clients_left: true, is_witness: true, storage, ..basic.clone() };
         let large = HealthReport { large_entry_ms: 700, slowness: Some(LeaderSlowness::Awaited), ..slow.clone() };
         let unhealthy = SHORTAGES_BY_CODE.map(|shortage| HealthReport {
             condition: ServingCondition {

@@ -14,6 +14,7 @@
 //! | `peer_clock` | the clocks in another node's report |
 //! | `leadership`, `election_schedule`, `slow_leader` | the ranking of leaders; whose turn it is to campaign; a leader's check of itself |
 //! | `serving`, `stall`, `pause_detector` | the serving state, and two of its inputs |
+//! | `space` | how much a majority can store |
 //! | `absent_nodes` | the nodes to replace as voters |
 
 pub(crate) mod absent_nodes;
@@ -25,6 +26,7 @@ pub(crate) mod peers;
 pub(crate) mod report;
 pub(crate) mod serving;
 pub(crate) mod slow_leader;
+pub(crate) mod space;
 pub(crate) mod stall;
 pub(crate) mod timeouts;
 pub(crate) mod view;

@@ -2,6 +2,7 @@
 
 use nightjar_base::{NodeId, ShardId, Wall};
 use nightjar_broker::Shortage;
+use nightjar_store::{Allowance, ProgressMark};
 use std::collections::BTreeSet;
 
 /// A node's report of its own health.
@@ -27,6 +28,20 @@ pub(crate) struct HealthReport {
     /// The extra time that other nodes get to replicate a large entry from the sender, in milliseconds.
     pub(crate) large_entry_ms: u16,
     pub(crate) condition: ServingCondition,
+    pub(crate) storage: StorageReport,
+}
+
+/// The state of the sender's store. The default is that of a node that reports none.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct StorageReport {
+    /// What the sender's disk allows publishers to write.
+    pub(crate) allowance: Allowance,
+    /// The size of the sender's live data.
+    pub(crate) data_bytes: u64,
+    /// The sender's progress, or 0 until it knows that it has lost nothing.
+    pub(crate) progress: ProgressMark,
+    /// The highest progress that the receiver has reported to the sender.
+    pub(crate) receiver_progress: ProgressMark,
 }
 
 /// The cluster time, as reported by a node that has served clients.

@@ -8,7 +8,7 @@
 //!                                  ├─► the disks of most of its voters hang ─────────────┤
 //!                                  ├─► this node leads it, and most voters are behind ───┤
 //!                                  └─► another node leads it, and few others are late ───┤
-//! checkpoints lag for two seconds, and those of another node have not for a while ───────┘
+//! checkpoints lag for two seconds, and those of a majority have not for a while ─────────┘
 //! ```
 //! If the leader or most nodes are late too, then the leader or all disks are slow, and redirecting clients would not
 //! help. The slow leader is replaced instead.
@@ -25,6 +25,8 @@ use nightjar_base::{NodeId, Tick};
 pub(crate) enum StallReason {
     Submissions,
     Checkpoints,
+    /// The node has lost entries or votes.
+    Repair,
 }
 
 /// Tracks when this node's checkpoints caused backpressure.

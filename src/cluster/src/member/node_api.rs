@@ -120,6 +120,7 @@ impl Member {
             view: self.health_snapshot(),
             has_leaderless_shard: running.is_some_and(|running| running.health.has_leaderless_shard()),
             forward_waiting_bytes: self.forwarding.queued_message_bytes(),
+            repair: running.and_then(|running| running.repair.status()),
             handshake_refusal: running.and_then(|running| running.network.handshake_refusal()),
         })
     }

@@ -64,6 +64,7 @@ impl Member {
         let unknown = || RemoteError::new(RemoteError::NOT_UNDERSTOOD, format!("unknown request type {kind}"));
         let group = ShardId(group);
         let request = ClusterRequest::from_wire_number(kind).ok_or_else(unknown)?;
+        check_may_vouch(running, &from, request).await?;
         // A connection limits its concurrent requests. All requests except Raft's therefore get a timeout, so that they
         // cannot use up that limit and block Raft.
         if let ClusterRequest::Raft(rpc) = request {
@@ -119,6 +120,7 @@ impl Member {
             }
             ClusterRequest::Heartbeat => {
                 running.peer_addresses.record_announced_address(from);
+                running.repair.record_heartbeat(from);
                 running.failure_detector.handle_heartbeat(from.node, payload)
             }
             ClusterRequest::MarkDown => running.fencer.handle_mark_down_request(payload).await,
@@ -134,6 +136,25 @@ impl Member {
             }
         }
     }
+}
+
+/// Rejects a request whose answer counts towards a majority, unless this node knows that it has lost no vote.
+async fn check_may_vouch(running: &RunningCluster, from: &Peer, request: ClusterRequest) -> Result<(), RemoteError> {
+    let may_vouch = match request {
+        // Each group checks its own standing.
+        ClusterRequest::Raft(_) => true,
+        ClusterRequest::GroupStates | ClusterRequest::ConfirmLeader | ClusterRequest::LeaderContact => {
+            !running.groups.has_unknown_term()
+        }
+        _ => return Ok(()),
+    };
+    let trust = running.groups.trust();
+    let is_checked = trust.has_checked(from.node) || {
+        running.failure_detector.request_heartbeat_round();
+        Box::pin(trust.wait_until_checked(from.node)).await && !trust.is_in_repair()
+    };
+    let unsure = || RemoteError::new(error_code::NODE_STARTING, "this node may have lost data");
+    (may_vouch && is_checked).then_some(()).ok_or_else(unsure)
 }
 
 /// Rejects the requests of a node that has left the cluster. Otherwise that node would keep acting as a member, or wait

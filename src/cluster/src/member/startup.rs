@@ -17,9 +17,10 @@ use crate::member::Member;
 use crate::member::control_effects::ControlEffects;
 use crate::node_down::Fencer;
 use crate::peer_addresses::PeerAddresses;
-use crate::raft::{Groups, GroupsConfig, initial_state};
+use crate::raft::{Groups, GroupsConfig, LogTrust, initial_state};
 use crate::reconcile::Reconciler;
 use crate::reconcile::drain::Drain;
+use crate::repair::Repair;
 use crate::replication::barrier::Barriers;
 use crate::replication::replicator::{ControlListener, Replicator, ReplicatorState};
 use crate::rpc::{Network, RpcClient};
@@ -50,16 +51,27 @@ pub(crate) struct RunningCluster {
     pub(super) fencer: Arc<Fencer>,
     pub(super) evictor: Arc<Evictor>,
     pub(super) reconciler: Arc<Reconciler>,
+    pub(super) repair: Repair,
 }
 
 impl Member {
     /// Finds or forms the cluster, starts all tasks, and serves clients. Dropping the future stops the tasks.
     pub(crate) async fn run_with_network(&self, network: Arc<dyn Network>, opened: RecoveredStore) -> io::Result<()> {
         let identity = self.identity.lock().clone();
-        let identity = match identity {
+        let store = &self.node.store;
+        // No other node can remember a node that joins for the first time.
+        let is_new_node = identity.is_none() && !store.is_incomplete();
+        let trust = if is_new_node {
+            LogTrust::default()
+        } else {
+            LogTrust::after_restart(store.progress(), store.is_incomplete())
+        };
+        let mut identity = match identity {
             Some(identity) => identity,
             None => self.discovery.find_cluster(&*network).await?,
         };
+        // A founder that has lost its data must not form the cluster again.
+        identity.founder &= identity.nodes.keys().all(|node| *node == self.node.id);
         rejoin::log_quarantined_data(&self.node.settings.folder);
 
         let broker = self.broker.get().ok_or_else(|| io::Error::other("the cluster member has no broker"))?;
@@ -77,7 +89,8 @@ impl Member {
         let initial_protocol =
             if is_new { newest } else { self.node.store.active_protocol().clamp(OLDEST_SERVED_PROTOCOL, newest) };
         let (groups, replicator_state) =
-            start_groups(&self.node, broker, Arc::clone(&network) as _, opened, identity.founder, listener).await?;
+            start_groups(&self.node, broker, Arc::clone(&network) as _, (opened, trust), identity.founder, listener)
+                .await?;
         let running = self.assemble_running_cluster(broker, network, groups, replicator_state, recorded_time);
         let mut tasks = vec![
             task::spawn_owned(Arc::clone(&running.replicator).run()),
@@ -98,8 +111,15 @@ impl Member {
             peer_addresses: Arc::clone(&running.peer_addresses),
         };
         let _search = task::spawn_owned(search.run(identity.cluster, self.readiness()));
-        self.register_process(running, &identity, initial_protocol).await?;
-        self.serve_clients(running, drain).await
+        let serve = async {
+            self.register_process(running, &identity, initial_protocol).await?;
+            self.serve_clients(running, drain).await
+        };
+        tokio::select! {
+            biased;
+            Err(error) = running.repair.run() => Err(error),
+            result = serve => result,
+        }
     }
 
     /// Builds the components that depend on the Raft groups, without starting any task.
@@ -183,6 +203,7 @@ impl Member {
             wake: self.wake_reconciler.clone(),
         });
         RunningCluster {
+            repair: Repair::new(node.clone(), self.identity.clone(), network.clone(), groups.clone(), health.clone()),
             broker: broker.clone(),
             network,
             groups,
@@ -239,7 +260,7 @@ async fn start_groups(
     node: &LocalNode,
     broker: &Arc<Broker>,
     rpc_client: Arc<dyn RpcClient>,
-    opened: RecoveredStore,
+    (opened, trust): (RecoveredStore, LogTrust),
     is_founder: bool,
     listener: Arc<dyn ControlListener>,
 ) -> io::Result<(Arc<Groups>, Arc<ReplicatorState>)> {
@@ -270,6 +291,7 @@ async fn start_groups(
         rpc_client,
         control_timing: node.settings.timing,
         shard_timing: node.settings.timing.for_shards(),
+        trust: Arc::new(trust),
     };
     let groups = Arc::new(Groups::start(config).await.map_err(io::Error::other)?);
     for group in groups.all() {

@@ -236,6 +236,8 @@ pub(crate) struct StatusInputs<'a> {
     pub(crate) forward_waiting_bytes: u64,
     /// See [`Network::handshake_refusal`](crate::rpc::Network::handshake_refusal).
     pub(crate) handshake_refusal: Option<String>,
+    /// What a repair of this node's data is waiting for.
+    pub(crate) repair: Option<String>,
 }
 
 pub(crate) fn build_status(inputs: &StatusInputs<'_>) -> Status {
@@ -247,6 +249,7 @@ pub(crate) fn build_status(inputs: &StatusInputs<'_>) -> Status {
     let shards = groups.split_last().map_or(&[][..], |(_, shards)| shards);
     let state = state_name(&control, local.id, local.incarnation(), cluster.is_some());
     let transfer = describe_transfer(shards.iter().filter_map(|shard| shard.incoming_snapshot));
+    let transfer = transfer.or_else(|| inputs.repair.clone());
     let waiting_for = match state {
         "waiting" => requests.waiting_status(),
         "starting" if transfer.is_none() => inputs.handshake_refusal.clone(),
@@ -364,6 +367,7 @@ fn cannot_acknowledge_reason(inputs: &StatusInputs<'_>, control: &Control, has_q
         match barriers.stall_reason() {
             Some(StallReason::Submissions) => "its writes are not reaching the shard's leader or voters",
             Some(StallReason::Checkpoints) => "its checkpoints lag behind those of other nodes",
+            Some(StallReason::Repair) => "it is repairing its data",
             None if others_have_leases => "its replicas lag behind those of other nodes",
             None => NO_MAJORITY_REASON,
         }

@@ -5,6 +5,8 @@ use super::kept_log::LogRetention;
 use super::log_store::LogStore;
 use super::members::Members;
 use super::network::RaftNetworkClients;
+use super::positions::is_position_query;
+use super::trust::{LogTrust, Standing};
 use super::types::{Proposal, RaftDecodeError, RaftVote, Types, entry_id_of, log_id_of, new_vote};
 use crate::raft::codec;
 use crate::raft::commit_notices::Proposers;
@@ -31,7 +33,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// A placeholder node ID. It matches no real node, because node IDs are random.
-const PLACEHOLDER_NODE_ID: u64 = 0;
+pub(super) const PLACEHOLDER_NODE_ID: u64 = 0;
 /// The maximum number of elections that this node starts after a failed leadership transfer.
 const MAX_TRANSFER_TRIES: usize = 4;
 
@@ -92,6 +94,7 @@ pub(crate) struct Group {
     log_retention: LogRetention,
     proposers: Arc<Proposers>,
     disk_timing: Arc<DiskTiming>,
+    trust: Arc<LogTrust>,
     snapshot_receiver: SnapshotReceiver,
     /// The last time that this node started an election because a candidate's log was older than this node's log.
     last_campaign_permit: Mutex<Option<InstantOf<Types>>>,
@@ -117,6 +120,7 @@ impl Group {
             is_shard_group,
             disk_timing: pace,
             proposers: Arc::clone(&proposers),
+            trust: Arc::clone(&config.trust),
         };
         let log = config.store.group_log(id);
         let applier = Arc::clone(&config.applier);
@@ -128,9 +132,11 @@ impl Group {
             applier,
             apply_handler,
             snapshot_offers: Arc::clone(&snapshot_offers),
+            replay_end: log.state().last.index,
         };
         let raft = Raft::new(node.0, raft_config, network, LogStore(log.clone()), machine).await;
         let raft = raft.map_err(|error| GroupError::Refused { group: id.0, why: error.to_string() })?;
+        raft.runtime_config().elect(!config.trust.is_in_repair());
         let snapshot_receiver = SnapshotReceiver::new(id, config.store.clone(), raft.clone());
         let log_retention = LogRetention {
             log: log.clone(),
@@ -146,6 +152,7 @@ impl Group {
             log_retention,
             proposers,
             disk_timing: Arc::clone(disk_timing),
+            trust: Arc::clone(&config.trust),
             snapshot_receiver,
             last_campaign_permit: Mutex::default(),
             is_stop_requested: AtomicBool::new(false),
@@ -358,15 +365,20 @@ impl Group {
     /// To reach `term`, this node first casts a dummy vote in it. That vote names no real node, so no candidate can
     /// count it. The election then starts as if leadership had been transferred to this node.
     async fn campaign_after_term(&self, term: u64) -> Result<(), GroupError> {
-        let max_entry = EntryId { term: u64::MAX, index: u64::MAX };
-        let request = VoteRequest::new(RaftVote::new(term, PLACEHOLDER_NODE_ID), log_id_of(max_entry));
-        let answer = self.force_vote(request).await.map_err(|error| self.refusal_error(error))?;
+        let answer = self.vote_for_nobody(term).await?;
         if !answer.vote_granted {
             // The dummy vote was refused, because the group has already reached a later term.
             return Ok(());
         }
         let request = TransferLeaderRequest::new(answer.vote, self.node.0, None);
         self.raft.handle_transfer_leader(request).await.map(drop).map_err(|error| self.refusal_error(error))
+    }
+
+    /// Uses up this node's vote in `term`.
+    pub(super) async fn vote_for_nobody(&self, term: u64) -> Result<VoteResponse<Types>, GroupError> {
+        let max_entry = EntryId { term: u64::MAX, index: u64::MAX };
+        let request = VoteRequest::new(RaftVote::new(term, PLACEHOLDER_NODE_ID), log_id_of(max_entry));
+        self.force_vote(request).await.map_err(|error| self.refusal_error(error))
     }
 
     /// Passes a vote request to openraft as if this node's leader had transferred its leadership to the candidate.
@@ -390,7 +402,7 @@ impl Group {
             let metrics = metrics.borrow_watched();
             (metrics.vote, Leadership::from_metrics(&metrics))
         };
-        if now != leadership || self.leads() {
+        if now != leadership || self.leads() || !self.is_complete() {
             return Ok(());
         }
         let started = match leadership.leader {
@@ -413,7 +425,7 @@ impl Group {
         let node = self.node.0;
         let is_alone =
             self.raft.with_raft_state(move |state| state.membership_state.effective().voter_ids().eq([node]));
-        if is_alone.await.map_err(|error| self.refusal_error(error))? {
+        if is_alone.await.map_err(|error| self.refusal_error(error))? && self.is_complete() {
             self.raft.trigger().elect(false).await.map_err(|error| self.refusal_error(error))?;
         }
         Ok(())
@@ -571,8 +583,28 @@ impl Group {
         let _ = self.raft.shutdown().await;
     }
 
+    fn is_complete(&self) -> bool {
+        self.trust.standing(self.id) == Standing::Complete
+    }
+
+    /// Rejects a request that this node could answer wrongly, because it has lost entries or votes.
+    fn check_standing(&self, kind: RaftRpc, payload: &Bytes) -> Result<(), RemoteError> {
+        let vote_request = || codec::decode_vote_request(payload.clone()).map_err(malformed_error);
+        let is_allowed = match (self.trust.standing(self.id), kind) {
+            (Standing::Complete, _) => true,
+            (_, RaftRpc::PreVote) if is_position_query(&vote_request()?.0) => true,
+            (Standing::Unknown, _) | (_, RaftRpc::Transfer) => false,
+            (Standing::Behind(last), RaftRpc::Vote | RaftRpc::PreVote) => {
+                entry_id_of(vote_request()?.0.last_log_id) >= last
+            }
+            (Standing::Behind(_), _) => true,
+        };
+        is_allowed.then_some(()).ok_or_else(|| stopped_error("this node is repairing its data"))
+    }
+
     /// Handles a Raft request from another member.
     pub(super) async fn handle(&self, kind: RaftRpc, payload: Bytes) -> Result<Bytes, RemoteError> {
+        self.check_standing(kind, &payload)?;
         match kind {
             RaftRpc::Append => {
                 let request = codec::decode_append_request(payload).map_err(malformed_error)?;
@@ -628,6 +660,7 @@ impl Group {
         let has_older_log = !answer.vote_granted && last < answer.last_log_id;
         if has_older_log
             && !self.leads()
+            && self.is_complete()
             && self.leadership().term < term
             && self.members().voters.contains(&self.node.0)
             && self.try_acquire_campaign_permit()

@@ -3,12 +3,13 @@
 use super::ApplyHandler;
 use super::group::{Group, GroupError};
 use super::timing::{DiskTiming, RaftTiming, raft_config};
+use super::trust::{LogTrust, Standing};
 use crate::requests::RaftRpc;
 use crate::rpc::{RemoteError, RpcClient};
 use crate::safeguard::Safeguard;
 use bytes::Bytes;
 use nightjar_base::{NodeId, ShardId};
-use nightjar_store::{Applier, Durability, Store};
+use nightjar_store::{Applier, Store};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -28,6 +29,8 @@ pub(crate) struct GroupsConfig {
     pub control_timing: RaftTiming,
     /// The heartbeat interval and election timeout of the shard groups.
     pub shard_timing: RaftTiming,
+    /// Whether this node has everything that it has acknowledged.
+    pub trust: Arc<LogTrust>,
 }
 
 /// The groups of this node: one for each shard, then the control group.
@@ -35,6 +38,7 @@ pub struct Groups {
     groups: Vec<Arc<Group>>,
     up_nodes: Arc<Mutex<BTreeSet<NodeId>>>,
     disk_timing: Arc<DiskTiming>,
+    trust: Arc<LogTrust>,
 }
 
 impl Groups {
@@ -44,10 +48,7 @@ impl Groups {
     /// Fails if a group cannot start.
     pub(crate) async fn start(config: GroupsConfig) -> Result<Self, GroupError> {
         let node = NodeId(config.store.node());
-        // A power failure may lose unsynced entries, which the leader then sends again.
-        let may_lose_entries = config.store.durability() != Durability::Sync;
-        let [for_shards, for_control] =
-            [config.shard_timing, config.control_timing].map(|timing| raft_config(timing, may_lose_entries));
+        let [for_shards, for_control] = [config.shard_timing, config.control_timing].map(raft_config);
         let mut groups = Vec::new();
         let up_nodes = Arc::default();
         let disk_timing = Arc::default();
@@ -57,7 +58,16 @@ impl Groups {
                 Group::start(ShardId(id), node, Arc::clone(raft_config), &config, &up_nodes, &disk_timing).await?;
             groups.push(Arc::new(group));
         }
-        Ok(Self { groups, up_nodes, disk_timing })
+        Ok(Self { groups, up_nodes, disk_timing, trust: config.trust })
+    }
+
+    pub(crate) fn trust(&self) -> &LogTrust {
+        &self.trust
+    }
+
+    /// Whether this node may have lost a vote, and so cannot confirm that a node leads.
+    pub(crate) fn has_unknown_term(&self) -> bool {
+        self.groups.iter().any(|group| self.trust.standing(group.id()) == Standing::Unknown)
     }
 
     /// Sets the nodes that are up. Log entries are retained for those nodes while they catch up.

@@ -4,8 +4,9 @@ use super::types::{
     RaftEntry, RaftLogId, RaftVote, Types, decode_vote, encode_vote, entry_id_of, from_journal_entry,
     invalid_data_error, log_id_of, to_journal_entry,
 };
+use futures_util::stream::{self, Stream};
 use nightjar_platform::task;
-use nightjar_store::GroupLog;
+use nightjar_store::{Content, GroupLog};
 use openraft::OptionalSend;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use std::fmt::Debug;
@@ -13,8 +14,8 @@ use std::io;
 use std::ops::{Bound, RangeBounds};
 use tokio::sync::oneshot;
 
-/// The maximum size of the log entries that are read for a follower at a time.
-const READ_CHUNK_BYTES: usize = 1 << 20;
+/// The maximum size of the log entries that are read from the disk at a time.
+pub(super) const READ_CHUNK_BYTES: usize = 1 << 20;
 
 /// The log of one group.
 #[derive(Clone)]
@@ -22,7 +23,7 @@ pub(super) struct LogStore(pub(super) GroupLog);
 
 impl LogStore {
     /// Reads the entries in `from..to` that the log still has. The range uses openraft's indexes.
-    async fn read_entries(&self, from: u64, to: u64, max_bytes: usize) -> io::Result<Vec<RaftEntry>> {
+    pub(super) async fn read_entries(&self, from: u64, to: u64, max_bytes: usize) -> io::Result<Vec<RaftEntry>> {
         loop {
             let state = self.0.state();
             let from = from.max(state.first.saturating_sub(1)) + 1;
@@ -46,6 +47,33 @@ impl LogStore {
             return entries.into_iter().map(|entry| from_journal_entry(entry).map_err(invalid_data_error)).collect();
         }
     }
+
+    /// Like [`Self::read_entries`], but omits the batches that are only on disk.
+    async fn read_outline(&self, from: u64, to: u64) -> io::Result<Vec<RaftEntry>> {
+        let mut entries = Vec::new();
+        for entry in self.0.outline(from + 1, to.saturating_add(1))? {
+            if entry.content == Content::Members && entry.payload.is_empty() {
+                entries.extend(self.read_entries(entry.point.index - 1, entry.point.index, 0).await?);
+            } else {
+                entries.push(from_journal_entry(entry).map_err(invalid_data_error)?);
+            }
+        }
+        Ok(entries)
+    }
+}
+
+fn bounds_of(range: &impl RangeBounds<u64>) -> (u64, u64) {
+    let from = match range.start_bound() {
+        Bound::Included(from) => *from,
+        Bound::Excluded(from) => from + 1,
+        Bound::Unbounded => 0,
+    };
+    let to = match range.end_bound() {
+        Bound::Included(to) => to.saturating_add(1),
+        Bound::Excluded(to) => *to,
+        Bound::Unbounded => u64::MAX,
+    };
+    (from, to)
 }
 
 impl RaftLogReader<Types> for LogStore {
@@ -53,17 +81,21 @@ impl RaftLogReader<Types> for LogStore {
         &mut self,
         range: R,
     ) -> io::Result<Vec<RaftEntry>> {
-        let from = match range.start_bound() {
-            Bound::Included(from) => *from,
-            Bound::Excluded(from) => from + 1,
-            Bound::Unbounded => 0,
-        };
-        let to = match range.end_bound() {
-            Bound::Included(to) => to.saturating_add(1),
-            Bound::Excluded(to) => *to,
-            Bound::Unbounded => u64::MAX,
-        };
+        let (from, to) = bounds_of(&range);
         self.read_entries(from, to, usize::MAX).await
+    }
+
+    /// Returns the entries to apply. openraft keeps all of them in memory, and after a restart they are the whole log
+    /// since the last checkpoint. The payloads that are only on disk are therefore left empty, and the state machine
+    /// reads them when it needs them.
+    async fn entries_stream<R: RangeBounds<u64> + Clone + Debug + OptionalSend>(
+        &mut self,
+        range: R,
+    ) -> impl Stream<Item = io::Result<RaftEntry>> + OptionalSend {
+        let (from, to) = bounds_of(&range);
+        let entries = self.read_outline(from, to).await;
+        let (entries, error) = entries.map_or_else(|error| (Vec::new(), Some(error)), |entries| (entries, None));
+        stream::iter(entries.into_iter().map(Ok).chain(error.map(Err)))
     }
 
     async fn limited_get_log_entries(&mut self, from: u64, to: u64) -> io::Result<Vec<RaftEntry>> {

@@ -9,6 +9,7 @@
 //! | `network`, `codec`, `commit_notices` | requests between members, and their encoding |
 //! | `append_pipeline`, `append_pace` | send entries as fast as a follower's disk and link allow |
 //! | `runtime`, `watch` | openraft's tasks and random numbers; its watch channel |
+//! | `trust`, `positions` | keep a node that has lost data from voting; what it needs to know from the others |
 //! | `timing` | heartbeats and elections |
 //! | `kept_log` | log retention for members that lag |
 //! | `types`, `members` | openraft's type configuration and its encodings; group membership |
@@ -24,6 +25,7 @@ mod kept_log;
 mod log_store;
 mod members;
 mod network;
+mod positions;
 mod runtime;
 mod snapshot_progress;
 mod snapshot_receiver;
@@ -33,6 +35,7 @@ mod state_machine;
 #[cfg(test)]
 mod tests;
 mod timing;
+mod trust;
 mod types;
 mod watch;
 
@@ -65,5 +68,7 @@ pub(crate) use group_state::GroupState;
 pub use groups::Groups;
 pub(crate) use groups::GroupsConfig;
 pub(crate) use members::Members;
+pub(crate) use positions::LogPosition;
 pub(crate) use snapshot_progress::SnapshotProgress;
 pub use timing::RaftTiming;
+pub(crate) use trust::{LogTrust, Standing};

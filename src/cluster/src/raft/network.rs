@@ -6,6 +6,7 @@ use crate::raft::commit_notices::{self, Proposers};
 use crate::raft::snapshot_sender::SnapshotSendError;
 use crate::raft::state_machine::SnapshotData;
 use crate::raft::timing::DiskTiming;
+use crate::raft::trust::{LogTrust, Standing};
 use crate::raft::{append_pipeline, codec};
 use crate::requests::{ClusterRequest, RaftRpc};
 use crate::rpc::{CallError, ConnectionClass, RpcClient};
@@ -37,6 +38,7 @@ pub(super) struct RaftNetworkClients {
     pub(super) is_shard_group: bool,
     pub(super) disk_timing: Arc<DiskTiming>,
     pub(super) proposers: Arc<Proposers>,
+    pub(super) trust: Arc<LogTrust>,
 }
 
 impl RaftNetworkClients {
@@ -49,6 +51,7 @@ impl RaftNetworkClients {
             disk_timing: Arc::clone(&self.disk_timing),
             is_shard_group: self.is_shard_group,
             proposers: Arc::clone(&self.proposers),
+            trust: Arc::clone(&self.trust),
             pace: AppendPace::default(),
         }
     }
@@ -82,6 +85,7 @@ pub(super) struct RaftPeer {
     disk_timing: Arc<DiskTiming>,
     is_shard_group: bool,
     proposers: Arc<Proposers>,
+    trust: Arc<LogTrust>,
     pub(super) pace: AppendPace,
 }
 
@@ -125,8 +129,12 @@ impl RaftPeer {
         payload: Bytes,
         timeout: Duration,
     ) -> impl Future<Output = Result<Bytes, CallError>> + use<> {
+        // A node that has lost entries must neither lead nor ask for votes.
+        if self.trust.standing(self.group) != Standing::Complete {
+            return Either::Left(std::future::ready(Err(CallError::Unreachable)));
+        }
         let request = ClusterRequest::Raft(rpc).request_for_group(self.group, payload);
-        self.rpc_client.call(self.to, class, request, timeout)
+        Either::Right(self.rpc_client.call(self.to, class, request, timeout))
     }
 
     /// The timeout for an append request. It allows for the disk writes that the follower already has in progress.
@@ -157,6 +165,9 @@ impl RaftPeer {
         request: &VoteRequest<Types>,
         timeout: Duration,
     ) -> Result<VoteResponse<Types>, PeerError> {
+        if !self.trust.wait_until_checked(self.to).await {
+            return Err(CallError::Unreachable.into());
+        }
         let answer = self.call(ConnectionClass::Heartbeat, rpc, codec::encode_vote_request(request), timeout).await?;
         Ok(codec::decode_vote_response(answer)?)
     }

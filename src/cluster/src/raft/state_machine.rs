@@ -1,5 +1,6 @@
 //! openraft's state machine for one group: applies committed entries to the shard or to the control state.
 
+use crate::raft::log_store::{LogStore, READ_CHUNK_BYTES};
 use crate::raft::snapshot_sender::{SnapshotOffer, SnapshotOffers};
 use crate::raft::types::{
     RaftEntry, RaftLogId, RaftSnapshot, RaftSnapshotMeta, StoredMembers, Types, decode_stored_members,
@@ -13,6 +14,7 @@ use openraft::entry::RaftEntry as _;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine, Snapshot, SnapshotMeta};
 use openraft::{EntryPayload, OptionalSend, StoredMembership};
 use parking_lot::Mutex;
+use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -58,9 +60,31 @@ pub(super) struct GroupStateMachine {
     pub(super) applier: Arc<Mutex<Applier>>,
     pub(super) apply_handler: Arc<dyn ApplyHandler>,
     pub(super) snapshot_offers: Arc<SnapshotOffers>,
+    /// The index of the last entry that was in the log at the start.
+    pub(super) replay_end: u64,
 }
 
 impl GroupStateMachine {
+    /// Reads the payload that [`LogStore`] has left out of `entry`, if any. `read_ahead` keeps the rest of each read.
+    async fn with_payload(&self, entry: RaftEntry, read_ahead: &mut VecDeque<RaftEntry>) -> io::Result<RaftEntry> {
+        let id = entry.log_id();
+        while read_ahead.pop_front_if(|ahead| ahead.log_id() < id).is_some() {}
+        if !matches!(&entry.payload, EntryPayload::Normal(proposal) if proposal.0.is_empty()) {
+            return Ok(entry);
+        }
+        if read_ahead.is_empty() {
+            // No publisher can be slowed down during a replay, so the replay itself must let the checkpoints keep up.
+            while id.index < self.replay_end && self.store.awaits_checkpoint() {
+                self.flush();
+                task::sleep(CHECKPOINT_POLL_INTERVAL).await;
+            }
+            let log = LogStore(self.store.group_log(self.group));
+            read_ahead.extend(log.read_entries(id.index, u64::MAX, READ_CHUNK_BYTES).await?);
+        }
+        let missing = || io::Error::other(format!("entry {id} was purged before it was applied"));
+        read_ahead.pop_front().filter(|read| read.log_id() == id).ok_or_else(missing)
+    }
+
     async fn apply_entry(&self, entry: RaftEntry) -> io::Result<()> {
         let id = entry.log_id();
         if let EntryPayload::Membership(members) = entry.payload {
@@ -119,10 +143,10 @@ impl RaftStateMachine<Types> for GroupStateMachine {
     where
         S: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + OptionalSend,
     {
-        let mut unflushed = 0;
+        let (mut unflushed, mut read_ahead) = (0, VecDeque::new());
         while let Some(entry) = entries.next().await {
             let (entry, responder) = entry?;
-            self.apply_entry(entry).await?;
+            self.apply_entry(self.with_payload(entry, &mut read_ahead).await?).await?;
             if let Some(responder) = responder {
                 responder.send(());
             }

@@ -10,8 +10,8 @@ use std::time::Duration;
 /// without responses rejects proposals. This value covers every round-trip time at which leases work.
 pub(super) const MIN_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(150);
 
-/// Builds openraft's configuration. Set `may_lose_entries` if a member may restart without its newest entries.
-pub(super) fn raft_config(timing: RaftTiming, may_lose_entries: bool) -> Arc<Config> {
+/// Builds openraft's configuration.
+pub(super) fn raft_config(timing: RaftTiming) -> Arc<Config> {
     let heartbeat = millis(timing.heartbeat.max(MIN_HEARTBEAT_INTERVAL));
     let election_timeout = millis(timing.election_timeout.max(MIN_HEARTBEAT_INTERVAL * 5 / 2));
     let config = Config {
@@ -29,7 +29,8 @@ pub(super) fn raft_config(timing: RaftTiming, may_lose_entries: bool) -> Arc<Con
         max_in_snapshot_log_to_keep: u64::MAX,
         purge_batch_size: 1,
         enable_pre_vote: Some(true),
-        allow_log_reversion: Some(may_lose_entries),
+        // The leader sends lost entries again. `LogTrust` keeps their loss from affecting an election.
+        allow_log_reversion: Some(true),
         enable_leader_restore: Some(false),
         // The delay before retrying a follower that has answered with an error.
         backoff: Some("20ms".to_owned()),

@@ -56,7 +56,7 @@ impl Barriers {
             Some(StallReason::Checkpoints) => {
                 tracing::warn!("checkpoints are lagging: this node stops serving clients until they catch up");
             }
-            None => {}
+            Some(StallReason::Repair) | None => {}
         }
     }
 

@@ -112,6 +112,7 @@ impl TestNode {
             clock.clone(),
         );
         let config = GroupsConfig {
+            trust: Arc::default(),
             store: store.clone(),
             applier: Arc::new(Mutex::new(applier)),
             apply_handler: Arc::clone(&replicator_state) as _,

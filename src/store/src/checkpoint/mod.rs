@@ -14,7 +14,7 @@ use super::core::{CheckpointJob, Core, JournalRequest};
 use super::record::encode_checkpoint_parts;
 use super::segment;
 use super::stats::Counters;
-use crate::compaction::TableSize;
+use crate::allowance::CHECKPOINT_SPACE_PER_CHANGE;
 use crate::state_machine::StateMachine;
 use crate::table_engine::{AppliedState, EngineError, copy_into_write_chunks};
 use crate::unlocked_reads::{FetchedRows, UnlockedShard};
@@ -33,14 +33,8 @@ const FREEZE_WORK_PER_STEP: usize = 1000;
 /// How long a checkpoint pauses between its steps while a message is being queued for many subscribers. That fan-out
 /// needs the same shard lock, and delays all acknowledgements until it ends.
 const FAN_OUT_PAUSE: Duration = Duration::from_millis(20);
-/// How much the stored data may grow while disk space is low, so that slightly longer values do not pause checkpoints.
-const MAX_GROWTH_BYTES: u64 = 1 << 20;
-/// Journal space for other records written during a checkpoint. The checkpoint itself needs twice the size of its
-/// changes, because a part may leave a segment half empty.
+/// The most journal space that is kept for other records during a checkpoint.
 const JOURNAL_HEADROOM_BYTES: u64 = 1 << 20;
-/// The disk space that a change needs until its checkpoint ends, as a multiple of its size: 2 in the journal and up to
-/// 3 in sled, which rewrites a row when it splits the row's page.
-const SPACE_PER_CHANGE: u64 = 5;
 /// The minimum free space for using `TableEngine::preinsert_keys`. Preinserted rows are packed so densely that deleting
 /// them first needs new sled segments. Without preinsertion, sled leaves unused segments that allow a full disk to be
 /// emptied.
@@ -59,14 +53,9 @@ struct Checkpointer {
     core: Arc<Core>,
     /// For each Raft group, the log index of its checkpoint before the latest round of checkpoints.
     previous_checkpoint_indexes: Vec<u64>,
-    /// The size of the stored messages when the disk last had enough free space. Later growth is measured against it.
-    baseline_stored_bytes: u64,
-    /// The largest size of the streams and dead letters in the tables since then. What has been deleted from them
-    /// offsets the growth of the stored messages.
-    peak_history_bytes: u64,
-    /// Whether at least [`AMPLE_SPACE_BYTES`] of disk space was free when the current round of checkpoints began.
+    /// Whether at least [`AMPLE_SPACE_BYTES`] of disk space was free when the current checkpoint began.
     has_ample_space: bool,
-    /// Whether the free space was less than the database when the current round of checkpoints began.
+    /// Whether the free space was less than the database when the current checkpoint began.
     is_cramped: bool,
     free_space_warnings: LogThrottle,
     segment_removal_warnings: LogThrottle,
@@ -78,27 +67,14 @@ struct CheckpointAborted;
 impl Checkpointer {
     fn new(core: Arc<Core>) -> Self {
         let previous_checkpoints = vec![0; core.checkpointed_indexes.len()];
-        // sled reuses dead space, so a file that once held more messages can take them again without growing.
-        let stored = core.usage.stored_bytes() + TableSize::measure(&core).reusable_bytes();
-        let (streams, dead_letters) = core.history_bytes();
         Self {
             core,
             previous_checkpoint_indexes: previous_checkpoints,
-            baseline_stored_bytes: stored,
-            peak_history_bytes: streams + dead_letters,
             has_ample_space: false,
             is_cramped: false,
             free_space_warnings: LogThrottle::new(WARNING_INTERVAL),
             segment_removal_warnings: LogThrottle::new(WARNING_INTERVAL),
         }
-    }
-
-    /// Records that the file has no dead space left that additional messages could reuse.
-    fn record_compaction(&mut self) {
-        let (stored, (streams, dead_letters)) = (self.core.usage.stored_bytes(), self.core.history_bytes());
-        let deleted_history = self.peak_history_bytes.saturating_sub(streams + dead_letters);
-        self.baseline_stored_bytes = (self.baseline_stored_bytes + deleted_history).min(stored);
-        self.peak_history_bytes = streams + dead_letters;
     }
 
     fn checkpointed_index(&self, group: usize) -> u64 {
@@ -108,102 +84,69 @@ impl Checkpointer {
     /// Checkpoints the groups that have changed, and frees old journal segments. If `with_shards` is false, only the
     /// control group is written: it is small, and a restarted node needs it to find the other nodes.
     fn checkpoint_groups(&mut self, with_shards: bool) -> Result<(), CheckpointAborted> {
-        let is_paused = self.is_disk_nearly_full();
+        let mut is_paused = false;
         for group in 0..self.core.group_count() {
+            // This frees the segments before the group's last checkpoint, even if there is no space for another one.
+            self.previous_checkpoint_indexes[group] = self.checkpointed_index(group);
             let applied = self.core.with_group_state(group, |state, _| state.applied());
             if applied <= self.checkpointed_index(group) || (!with_shards && group < self.core.shards.len()) {
-                self.previous_checkpoint_indexes[group] = self.checkpointed_index(group);
-            } else if !is_paused && self.core.try_claim_rows(group) {
+                continue;
+            }
+            let changes = self.core.overlay_bytes_by_group[group][0].load(Ordering::Relaxed) as u64;
+            if !self.reserve_space(changes) {
+                is_paused = true;
+            } else if self.core.try_claim_rows(group) {
+                self.core.allowance.checkpoint_bytes.store(changes, Ordering::Relaxed);
                 let done = self.checkpoint_group(group);
                 self.core.checkpoint_in_progress_bytes.store(0, Ordering::Relaxed);
+                self.core.allowance.checkpoint_bytes.store(0, Ordering::Relaxed);
                 self.core.release_row_claim(group);
                 done?;
             }
         }
         self.trim_journal()?;
-        self.clear_write_limit();
+        self.record_pause(is_paused);
+        self.core.progress.save();
+        self.core.measure_allowance();
         if is_paused {
-            // The checkpoint was skipped for lack of disk space. Publishers may be waiting for it, so retry soon.
+            // Publishers may be waiting for the checkpoint, so retry soon.
             thread::sleep(MIN_RETRY_DELAY);
             self.core.request_checkpoint();
         }
         Ok(())
     }
 
-    /// Limits what publishers may write during the next checkpoint, so that it fits into `space` together with the
-    /// existing `changes`. A checkpoint includes all writes up to its freeze, so fast publishers could otherwise double
-    /// its size.
-    fn set_write_limit(&self, changes: u64, space: u64) {
-        // Subtract 1 from the factor, because the journal already holds one copy of the existing changes.
-        let allowance = space.saturating_sub((SPACE_PER_CHANGE - 1) * changes) / SPACE_PER_CHANGE;
-        let written = self.core.counters.journal_bytes_written.load(Ordering::Relaxed);
-        self.core.journal_write_limit.store(written + allowance.max(JOURNAL_HEADROOM_BYTES), Ordering::Relaxed);
-    }
-
-    fn clear_write_limit(&self) {
-        self.core.journal_write_limit.store(u64::MAX, Ordering::Relaxed);
-    }
-
-    /// Whether there is too little disk space for a checkpoint.
+    /// Returns whether the disk has room for a checkpoint of `changes` bytes. The allowance keeps that room free, but
+    /// other programs and replicated entries can take it.
     ///
     /// sled recovers badly from a full disk, so the journal must hit the limit first: when space is low, sled's share
-    /// is preallocated. If the stored data has grown, space must also remain for deleting it later, because deletions
-    /// are written before they free anything.
-    fn is_disk_nearly_full(&mut self) -> bool {
-        if self.core.is_in_memory() {
-            return false;
+    /// is preallocated.
+    fn reserve_space(&mut self, changes: u64) -> bool {
+        let core = Arc::clone(&self.core);
+        if core.is_in_memory() {
+            return true;
         }
-        let (changes, stored) =
-            (self.core.overlay_bytes.load(Ordering::Relaxed) as u64, self.core.usage.stored_bytes());
-        let floor = self.core.config.free_space_floor;
-        let journal = self.core.segments.size();
         self.trim_spare_segments();
-        let free = match self.core.segment_pool.measure_space(journal.allocated_bytes) {
-            Ok(free) => free,
-            Err(error) => {
-                if let Some(held_back) = self.free_space_warnings.admit(self.core.config.clock.tick()) {
-                    tracing::warn!(%error, held_back, "cannot determine the free disk space");
-                }
-                u64::MAX
+        let free = core.segment_pool.measure_space(core.segments.size().allocated_bytes).unwrap_or_else(|error| {
+            if let Some(held_back) = self.free_space_warnings.admit(core.config.clock.tick()) {
+                tracing::warn!(%error, held_back, "cannot determine the free disk space");
             }
-        };
-        self.has_ample_space = free >= AMPLE_SPACE_BYTES.saturating_add(SPACE_PER_CHANGE * changes);
-        self.is_cramped = free < self.core.engine.size().0;
-        let (streams, dead_letters) = self.core.history_bytes();
-        let history = streams + dead_letters;
-        let is_paused = if !self.is_space_low(free, changes) {
-            (self.baseline_stored_bytes, self.peak_history_bytes) = (stored, history);
-            false
-        } else {
-            let (tables, reserved) = self.core.engine.size();
-            let total_space = free + journal.allocated_bytes + tables;
-            // Space that can be freed may count for half of the required free space: finished journal segments, the
-            // compaction's reserve, and streams, which may have outgrown the point at which the disk is short.
-            let free_now = free + reserved;
-            let reserve = self.core.compaction_reserve.bytes();
-            let freeable = journal.freeable_bytes + reserve + streams;
-            self.set_write_limit(changes, free_now.saturating_sub(floor.min(total_space / 6)));
-            // New messages of streams must not block the queues: they replace old ones long before the floor.
-            let queue_growth = stored.saturating_sub(self.baseline_stored_bytes).min(changes);
-            let growth = changes.saturating_sub(streams).max(queue_growth);
-            // The disk becomes short as if the reserve were free, so streams may have taken that much of the floor.
-            let has_floor = free_now + reserve.min(streams) >= 3 * growth + floor.min(total_space / 6)
-                && free_now + freeable >= 3 * growth + floor.min(total_space / 3);
-            if has_floor {
-                (self.baseline_stored_bytes, self.peak_history_bytes) = (stored, history);
-            }
-            // The changes are written to the journal, which can use the preallocated files, and to the tables. The
-            // journal's share must stay free: otherwise the journal waits for space while the checkpoint waits for it.
-            let in_journal =
-                (2 * changes + JOURNAL_HEADROOM_BYTES).saturating_sub(self.core.segment_pool.spare_bytes());
-            let room = (free + reserved).saturating_sub(in_journal);
-            let deleted_history = self.peak_history_bytes.saturating_sub(history);
-            let may_grow = has_floor || stored <= self.baseline_stored_bytes + deleted_history + MAX_GROWTH_BYTES;
-            !(may_grow && 2 * changes <= room && self.core.engine.reserve(2 * changes, room).is_ok())
-        };
-        if !is_paused {
-            self.peak_history_bytes = self.peak_history_bytes.max(history);
+            u64::MAX
+        });
+        let (needed, (tables, preallocated)) = (CHECKPOINT_SPACE_PER_CHANGE * changes, core.engine.size());
+        self.has_ample_space = free >= AMPLE_SPACE_BYTES + needed + changes;
+        self.is_cramped = free < tables;
+        if !self.is_space_low(free, changes) {
+            return true;
         }
+        // The journal's share must stay free: otherwise the journal waits for space while the checkpoint waits for it.
+        let share = needed / 2;
+        let in_journal = share + JOURNAL_HEADROOM_BYTES.min(core.config.segment_bytes);
+        let room = (free + preallocated).saturating_sub(in_journal.saturating_sub(core.segment_pool.spare_bytes()));
+        share <= room && core.engine.reserve(share, share.max(room / 2)).is_ok()
+    }
+
+    fn record_pause(&self, is_paused: bool) {
         if is_paused != self.core.counters.are_checkpoints_paused.swap(is_paused, Ordering::Relaxed) {
             let folder = self.core.files.directory().display();
             if is_paused {
@@ -212,7 +155,6 @@ impl Checkpointer {
                 tracing::info!(%folder, "disk space is available again: checkpoints resume");
             }
         }
-        is_paused
     }
 
     fn checkpoint_group(&mut self, number: usize) -> Result<(), CheckpointAborted> {
@@ -236,7 +178,6 @@ impl Checkpointer {
             state.thaw();
             self.core.update_state_totals(number, state);
         });
-        self.previous_checkpoint_indexes[number] = self.checkpointed_index(number);
         self.core.checkpointed_indexes[number].store(applied_state.point.index, Ordering::Release);
         Counters::add(&self.core.counters.completed_checkpoints, 1);
         Counters::add(&self.core.counters.checkpointed_rows, changes.len() as u64);
@@ -313,9 +254,6 @@ impl Checkpointer {
             MAX_PART_BYTES,
         ) {
             self.check_not_abandoned()?;
-            // The journal write limit is meant for publishers only, so raise it by the size of this checkpoint part.
-            let with_part = |planned: u64| planned.checked_add(payload.len() as u64);
-            let _ = self.core.journal_write_limit.try_update(Ordering::Relaxed, Ordering::Relaxed, with_part);
             self.request_and_wait(JournalRequest::Part { shard, index, payload })?;
         }
         Ok(())
@@ -372,8 +310,11 @@ impl Checkpointer {
         Counters::add(&self.core.counters.tables_errors, 1);
         tracing::error!(%error, "writing the tables failed: reopening the database; the journal still has the unwritten changes");
         // sled can need more space than the checkpoint has reserved. No data can be deleted until the checkpoint ends.
-        if self.core.files.free_space().is_ok_and(|free| free < self.core.compaction_reserve.bytes()) {
+        let free = self.core.files.free_space().unwrap_or(u64::MAX);
+        if free < self.core.compaction_reserve.bytes() {
             self.core.compaction_reserve.release();
+        } else if free < JOURNAL_HEADROOM_BYTES {
+            self.record_pause(true);
         }
         let mut waited = Duration::ZERO;
         while waited < *pause {

@@ -65,10 +65,8 @@ impl Scheduler {
     }
 
     fn run_until_stopped(&mut self) -> Result<(), CheckpointAborted> {
-        // Call this check only for its side effect: if disk space is low, it preallocates the space that sled needs at
-        // the next start.
-        self.checkpointer.is_disk_nearly_full();
-        self.checkpointer.clear_write_limit();
+        // If disk space is low, this preallocates the space that sled needs at the next start.
+        self.checkpointer.reserve_space(0);
         if self.compactor.is_due() {
             self.core.request_checkpoint();
         }
@@ -102,9 +100,7 @@ impl Scheduler {
     fn compact_for(&mut self, duration: Duration) -> Result<(), CheckpointAborted> {
         let began = self.clock.tick();
         while self.compactor.is_running() && !self.core.is_stopping() {
-            if self.compactor.step().map_err(|reason| self.checkpointer.report_fatal_error(&reason))? {
-                self.checkpointer.record_compaction();
-            }
+            self.compactor.step().map_err(|reason| self.checkpointer.report_fatal_error(&reason))?;
             if self.elapsed(began) >= duration {
                 break;
             }
@@ -179,6 +175,8 @@ impl Scheduler {
             || self.elapsed(self.last_checkpoint_at) >= self.core.config.checkpoint_interval
             || self.uncheckpointed_journal_bytes() >= journal_limit
             || self.core.overlay_bytes.load(Ordering::Relaxed) as u64 >= CHECKPOINT_JOURNAL_BYTES
+            // A large message may be waiting for the space that the changes are charged with.
+            || self.core.allowance.gains_from_checkpoint()
             // Checkpoint changes to users promptly, because a cluster node that restarts without a quorum has only the
             // users and accounts of its last checkpoint.
             || self.core.shards[0].lock().has_user_changes()

@@ -167,8 +167,6 @@ impl Applier {
         let index = self.core.applied_states[at].lock().point.index;
         self.core.visible_indexes[at].store(index, Ordering::Release);
         self.effect_handler.applied(Position(self.core.applied_position.load(Ordering::Acquire)));
-        if self.core.needs_checkpoint() {
-            self.core.request_checkpoint();
-        }
+        self.core.request_checkpoint_if_needed();
     }
 }

@@ -108,6 +108,17 @@ impl GroupLog {
         if found.iter().all(FoundEntry::is_cached) { self.read_found_entries(&found).map(Some) } else { Ok(None) }
     }
 
+    /// The entries in `from..to` that the log has, without reading a file. A payload that is only on disk is left empty.
+    ///
+    /// # Errors
+    /// When an entry is neither in memory nor on disk.
+    pub fn outline(&self, from: u64, to: u64) -> io::Result<impl Iterator<Item = LogEntry> + use<>> {
+        let log = self.lock_log();
+        let LogState { first, last, .. } = log.state();
+        let found = log.find_entries(from.max(first), to.min(last.index + 1), usize::MAX)?;
+        Ok(found.into_iter().map(FoundEntry::into_outline))
+    }
+
     fn read_found_entries(&self, found: &[FoundEntry]) -> io::Result<Vec<LogEntry>> {
         read_payloads(&*self.core.files, found)
     }
@@ -125,7 +136,7 @@ impl GroupLog {
     pub fn too_long_up_to(&self) -> u64 {
         let core = &self.core;
         let (budget, free) = (core.journal_budget(), core.files.free_space().unwrap_or(u64::MAX));
-        let max_bytes = if core.counters.are_checkpoints_paused.load(Ordering::Relaxed) {
+        let max_bytes = if core.is_out_of_space() {
             budget / 4
         } else {
             let while_running = budget.max(MIN_FOLLOWER_LOG_BYTES).max(core.engine.size().0.saturating_mul(2));

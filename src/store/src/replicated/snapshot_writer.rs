@@ -5,6 +5,7 @@ use super::raft_log::on_purge_durable;
 use crate::checkpoint::AMPLE_SPACE_BYTES;
 use crate::compaction::TableSize;
 use crate::core::{Core, DurableCallback, LogJob, LogWrite};
+use crate::files::is_disk_full;
 use crate::group_log::EntryId;
 use crate::snapshot;
 use crate::snapshot::SnapshotFile;
@@ -37,7 +38,12 @@ impl SnapshotWriter {
     pub fn write_chunk(&mut self, chunk: &[u8]) -> io::Result<()> {
         self.space.set(self.space.bytes() + chunk.len() as u64);
         let written = self.file.write(chunk).and_then(|()| self.check_room_to_install());
-        written.inspect_err(|_| drop(self.core.files.remove(&snapshot::file_name(self.group))))
+        written.inspect_err(|error| {
+            if is_disk_full(error) {
+                *self.core.snapshot_refused_at.lock() = Some(self.core.config.clock.tick());
+            }
+            drop(self.core.files.remove(&snapshot::file_name(self.group)));
+        })
     }
 
     /// Fails if the rows received so far do not fit into the tables. A full disk during the installation is fatal,
@@ -91,6 +97,7 @@ impl SnapshotWriter {
         // Ignore a failure to delete the file, because the next snapshot overwrites it.
         let _ = core.files.remove(install.file_name());
         drop(space);
+        *core.snapshot_refused_at.lock() = None;
         if is_shard {
             applier.lock().effect_handler.replaced(group);
         }

@@ -483,19 +483,10 @@ impl Connection {
         }
         // A malformed packet is reported when it is handled.
         let Ok(publish) = decode_publish(frame, self.client.version) else { return false };
-        // An empty retained message is a deletion, which frees space. Below the disk watermark, QoS 1 and 2 messages
-        // for queues are refused instead of stored.
-        let is_retained = publish.retain && !publish.payload.is_empty();
-        let is_refused = publish.qos > QoS::AtMostOnce && self.broker.resource_pressure.is_disk_low();
         let broker = Arc::clone(&self.broker);
-        let is_stored = |route: Arc<Route>| {
-            let is_queued = (publish.qos > QoS::AtMostOnce || route.queues_offline_qos0 || route.upgrades_qos0())
-                && (route.has_stored_queues() || route.group_queue_limits.iter().any(Option::is_some));
-            let is_recorded = !route.recording_streams.is_empty() && publish::record::has_space_for_qos0(&broker, 0);
-            route.options.forces_retain(false, publish.payload)
-                || (!is_refused && (is_queued || is_recorded || route.delay.is_some()))
-        };
-        is_retained || self.resolve_route(&publish).is_ok_and(is_stored)
+        let is_stored = |route: Arc<Route>| publish::record::is_stored(&broker, &route, publish.qos, publish.payload);
+        // An empty retained message is a deletion, which frees space.
+        (publish.retain && !publish.payload.is_empty()) || self.resolve_route(&publish).is_ok_and(is_stored)
     }
 
     /// The login data that is needed to authorize a message again after this connection has ended.

@@ -18,6 +18,7 @@ use nightjar_base::Wall;
 use nightjar_config::RatePolicy;
 use nightjar_mqtt::{Frame, PacketType, ReasonCode, frame};
 use nightjar_platform::task;
+use nightjar_telemetry::LogThrottle;
 use std::cell::RefCell;
 use std::future::poll_fn;
 use std::io;
@@ -39,6 +40,8 @@ const TINY_PACKET_BYTES: u64 = 4;
 /// When the pending operations of one read exceed this size, they are submitted before the read is finished. A short
 /// message can fan out to thousands of queues.
 const OP_BYTES_PER_PASS: usize = 1 << 20;
+/// A smaller message fits into the margin of the store's allowance.
+const LARGE_MESSAGE_BYTES: usize = 64 << 10;
 /// How long a publisher of durable messages is held back while the store is congested.
 const STORE_CONGESTION_PAUSE: Duration = Duration::from_millis(5);
 /// The number of held-back bytes at which the broker stops reading from a client.
@@ -304,8 +307,9 @@ impl Connection {
                     if self.pause_if_no_quorum(&frame, is_resuming) {
                         break Ok(());
                     }
-                    if is_store_full && self.adds_to_store(&frame) {
-                        if self.pause_for_store() {
+                    let is_too_large = frame.size >= LARGE_MESSAGE_BYTES && !self.has_disk_space_for(&frame);
+                    if (is_store_full || is_too_large) && self.adds_to_store(&frame) {
+                        if self.pause_for_store(is_too_large) {
                             break Ok(());
                         }
                         is_store_full = false;
@@ -421,14 +425,30 @@ impl Connection {
         Ok(())
     }
 
+    /// Whether the disk could store a large message. Logs the reason if only such messages wait, because no alert does.
+    #[cold]
+    fn has_disk_space_for(&mut self, frame: &Frame<'_>) -> bool {
+        static WARNINGS: LogThrottle = LogThrottle::new(Duration::from_secs(60));
+        let has_space = self.broker.store.has_space_for_message(frame.size);
+        if !has_space
+            && !self.broker.store.is_full()
+            && self.adds_to_store(frame)
+            && WARNINGS.admit(self.broker.clock.tick()).is_some()
+        {
+            tracing::warn!(bytes = frame.size, "a large message waits until five times its size is free on the disk");
+        }
+        has_space
+    }
+
     /// Holds back a message that would add data to a full store, even if it is the connection's first message. Returns
     /// true if the message must wait. A closing connection cannot wait, so its remaining unacknowledged messages are
     /// dropped if disk space or memory is short.
     #[cold]
-    fn pause_for_store(&mut self) -> bool {
+    fn pause_for_store(&mut self, is_too_large: bool) -> bool {
         if self.is_closing {
             overload::update_memory_pressure(&self.broker);
-            self.drops_remaining_messages |= self.broker.store.lacks_space()
+            self.drops_remaining_messages |= is_too_large
+                || self.broker.store.lacks_space()
                 || !overload::has_memory_for(&self.broker, AllocationKind::RetainedTopic, 0);
             return false;
         }

@@ -371,8 +371,10 @@ impl Connection {
 
     /// Queues a response after the operations of this read.
     fn queue_response(&mut self, results: &mut ReadResults, packet: &Packet) -> Result<(), DisconnectCause> {
-        // Hold the client back while the store is congested, so that its requests do not accumulate in memory.
-        self.pauses_on_store_congestion |= !results.ops.is_empty();
+        // Hold the client back while the store is congested, so that its requests do not accumulate in memory. A
+        // consumer must not wait for disk space, which only consumers can free.
+        let store = &self.broker.store;
+        self.pauses_on_store_congestion |= !results.ops.is_empty() && store.is_behind_with_writes();
         let mut bytes = Vec::new();
         encode(packet, self.client.version, &mut bytes);
         if !self.client.lock().accepts_packet_size(bytes.len()) {

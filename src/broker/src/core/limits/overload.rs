@@ -242,6 +242,7 @@ pub(crate) fn update_disk_pressure(broker: &Broker) {
     let limits = broker.limits.load();
     let free = broker.store.free_space().unwrap_or(u64::MAX);
     broker.store.set_low_watermark(limits.disk_watermark);
+    broker.store.measure_allowance();
     let headroom = broker.store.disk_headroom();
     let is_tight = headroom.saturating_sub_unsigned(broker.store.disk_margin()) < 0 || free < limits.disk_watermark;
     broker.resource_pressure.is_disk_tight.store(is_tight, Ordering::Relaxed);

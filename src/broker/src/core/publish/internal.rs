@@ -1,8 +1,9 @@
 //! Publishes messages that do not come from a connection: from the broker itself, bridges and operators.
 
 use crate::bridging::loops;
-use crate::core::commit::{CommitError, Committer};
+use crate::core::commit::{CommitError, Committer, POLL_INTERVAL};
 use crate::core::delays::Delay;
+use crate::core::limits::reached::LimitReached;
 use crate::core::message::MessageView;
 use crate::core::outbound::send_state::AckReason;
 use crate::core::publish;
@@ -11,9 +12,13 @@ use crate::observe::topics::API_CLIENT_ID;
 use crate::{Broker, Handle};
 use nightjar_base::{ShardId, Wall, fnv1a};
 use nightjar_mqtt::{Message, QoS, ReasonCode};
+use nightjar_platform::task;
 use nightjar_proposals::Publication;
 use nightjar_shard::Op;
 use std::sync::Arc;
+
+/// How long a message of an API waits for a checkpoint or a delivery to make room for it.
+const MAX_DISK_SPACE_WAIT_MS: u64 = 2_000;
 
 /// The options of a message that the broker itself publishes.
 #[derive(Clone, Copy, Debug, Default)]
@@ -85,6 +90,27 @@ pub(crate) fn publish_or_delay(
     }
 }
 
+/// Holds back a message that would be stored, as a connection would. Returns false if the disk stays too full, because
+/// the caller of an API expects an answer.
+async fn wait_for_disk_space(broker: &Broker, message: &Message) -> bool {
+    let store = &broker.store;
+    let has_space = || !store.is_full() && store.has_space_for_message(message.size());
+    let is_stored = || {
+        let route = publish::find_route(broker, message.topic(), 0);
+        (message.retain && !message.payload().is_empty())
+            || Delay::from_name(&broker.limits.load().topic_resolver(None).topic(message.topic())).is_some()
+            || publish::record::is_stored(broker, &route, message.qos, message.payload())
+    };
+    if has_space() || !is_stored() {
+        return true;
+    }
+    let started = broker.clock.tick();
+    while !has_space() && broker.clock.tick().since(started) < MAX_DISK_SPACE_WAIT_MS {
+        task::sleep(POLL_INTERVAL).await;
+    }
+    !store.lacks_space() && store.has_space_for_message(message.size())
+}
+
 impl Handle {
     /// Checks a topic against the node's current limits, which [`publish`](Self::publish) does not apply.
     ///
@@ -111,6 +137,10 @@ impl Handle {
     pub(crate) async fn publish_with_options(&self, message: Message, options: InternalPublishOptions) -> ReasonCode {
         if self.broker.client_events.reserves_topic(message.topic()) {
             return ReasonCode::NotAuthorized;
+        }
+        if !wait_for_disk_space(&self.broker, &message).await {
+            LimitReached::Disk.count_refused_message();
+            return ReasonCode::QuotaExceeded;
         }
         // Without its lease this node may not know all subscriptions.
         let committer = match message.qos {

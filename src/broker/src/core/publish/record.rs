@@ -4,6 +4,7 @@ use crate::Broker;
 use crate::core::deliver::queued::QueuedDeliveries;
 use crate::core::limits::overload::{self, AllocationKind};
 use crate::core::message::MessageView;
+use crate::core::routes::route::Route;
 use nightjar_base::{QueueId, ShardId};
 use nightjar_mqtt::QoS;
 use nightjar_shard::Op;
@@ -18,6 +19,16 @@ pub(crate) fn has_space_for_qos0(broker: &Broker, bytes: usize) -> bool {
         Durability::Memory => overload::has_memory_for(broker, AllocationKind::Subscription, bytes),
         _ => !broker.resource_pressure.is_disk_low() && !broker.store.lacks_space(),
     }
+}
+
+/// Whether a message without the retain flag would be stored. Below the disk watermark, QoS 1 and 2 messages for queues
+/// are refused instead.
+pub(crate) fn is_stored(broker: &Broker, route: &Route, qos: QoS, payload: &[u8]) -> bool {
+    let is_refused = qos > QoS::AtMostOnce && broker.resource_pressure.is_disk_low();
+    let is_queued = (qos > QoS::AtMostOnce || route.queues_offline_qos0 || route.upgrades_qos0())
+        && (route.has_stored_queues() || route.group_queue_limits.iter().any(Option::is_some));
+    let is_recorded = !route.recording_streams.is_empty() && (qos > QoS::AtMostOnce || has_space_for_qos0(broker, 0));
+    route.options.forces_retain(false, payload) || (!is_refused && (is_queued || is_recorded || route.delay.is_some()))
 }
 
 /// Records a message in `streams`. A stream normally uses the same store operation as the message's queues, so it gets

@@ -61,6 +61,7 @@ impl StoreBuilder<Types, LogStore, GroupStateMachine, TempStoreGuard> for TempSt
             applier,
             apply_handler: Arc::new(IgnoreEffects),
             snapshot_offers: Arc::default(),
+            replay_end: 0,
         };
         Ok((TempStoreGuard { _folder: folder, store: Some(store) }, log, machine))
     }

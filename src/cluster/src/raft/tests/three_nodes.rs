@@ -129,6 +129,7 @@ impl Node {
         };
         let port = Arc::new(network.join(peer, Arc::clone(&handler) as _));
         let parts = GroupsConfig {
+            trust: Arc::default(),
             store: store.clone(),
             applier: Arc::new(Mutex::new(applier)),
             apply_handler: Arc::clone(&snapshots) as _,
