@@ -27,6 +27,7 @@ mod minority;
 mod node_loss;
 mod partial_partitions;
 mod qos2;
+mod repair;
 mod replace_after;
 mod restarts;
 mod restore;

@@ -10,6 +10,7 @@
 //! cargo test --test power soak -- --ignored --nocapture
 //! NIGHTJAR_CRASH_FAILING_DISKS=100 cargo test --test power failing -- --nocapture
 //! NIGHTJAR_CRASH_FULL_ROUNDS=20 cargo test --test power full_disk -- --nocapture
+//! NIGHTJAR_REFILL_ROUNDS=10 NIGHTJAR_REFILL_MIB=512 NIGHTJAR_REFILL_EXT4=1 cargo test --test power refill -- --nocapture
 //! NIGHTJAR_CRASH_STARTUP_KILLS=500 cargo test --test power startup -- --nocapture
 //! cargo test --test power neighbours -- --ignored --nocapture --test-threads 1
 //! ```
@@ -29,6 +30,7 @@ mod full_disk;
 mod load;
 mod memory;
 mod neighbours;
+mod refill;
 mod short_disk;
 mod small_disk;
 mod soak;

@@ -3,6 +3,7 @@
 
 use crate::incompressible_bytes;
 use crate::support::burst::{offline_subscriber, offline_subscribers, publish_all};
+use crate::support::cluster::Cluster;
 use crate::support::service::{MemoryLimit, peak_mib};
 use crate::support::{Broker, Client, Connect, Packet, Publish, Read, Will, prop, secs, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
@@ -26,6 +27,21 @@ fn a_queue_larger_than_memory_is_recovered() {
     (0..MESSAGE_COUNT).for_each(|number| assert!(client.expect_publish().payload == message(number).payload));
     println!("a queue of 180 MB: {running} MiB to fill it, {started} to start, {} to read it", peak_mib(&broker));
     assert!(started < MEMORY_LIMIT_MIB * 4 / 5, "a start is above the high watermark: {started} MiB");
+}
+
+#[test]
+fn a_cluster_node_replays_its_log_without_reading_all_of_it_into_memory() {
+    const LOG_MIB: u64 = 150;
+    let mut cluster = Cluster::start_with_settings(1, &["store.shards=1"]);
+    // Each value replaces the last one, so the log grows without a checkpoint.
+    let value = |number: u64| Publish::new("t", vec![number as u8; 1 << 20]).retain();
+    assert_eq!(publish_all(&mut cluster[0].v5("p"), (0..LOG_MIB).map(value)), 0);
+    cluster.kill(0);
+    cluster.start_again(0);
+    let mut reader = cluster[0].v5("reader");
+    reader.subscribe("t", 0);
+    assert!(reader.expect_publish().payload == value(LOG_MIB - 1).payload);
+    assert!(peak_mib(&cluster[0]) < LOG_MIB, "{} MiB for the start", peak_mib(&cluster[0]));
 }
 
 #[test]

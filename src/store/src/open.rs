@@ -9,7 +9,7 @@ use super::quarantine::finish_pending_moves;
 use super::record::{EntryKind, RecordBuilder};
 use super::recovery::{RecoveredState, recover, tables_error};
 use super::restore::{postpone_session_expiry, recover_interrupted_restore, resume_session_expiry};
-use super::sled::{OpenError, SledEngine};
+use super::sled::{OpenError, SledEngine, delete_database};
 use super::state_machine::StateMachine;
 use super::stats::{Counters, HealthCell};
 use super::writer::{JournalThread, STANDALONE_RAFT_TERM};
@@ -96,7 +96,7 @@ impl RecoveredStore {
         let lock = DirectoryLock::acquire(&config.folder)?;
         finish_pending_moves(files)?;
         recover_interrupted_restore(files)?;
-        finish_discard(&**files)
+        finish_discard(&**files, || delete_database(&config.folder.join("sled")))
             .map_err(|source| StoreError::io("cannot discard the data in", &config.folder, source))?;
         Self::open_locked(config.clone(), files, Some(lock), initial_protocol)
     }

@@ -10,11 +10,10 @@
 //! ```
 
 use crate::Store;
-use crate::files::{File, Files, remove_in_steps};
+use crate::files::{File, Files};
 use crate::quarantine::is_store_file;
 use crate::record::{u32_at, u64_at};
 use crate::segment_pool::is_preallocated;
-use crate::sled::is_database_directory;
 use crate::table_engine::StoreIdentity;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -59,7 +58,7 @@ pub(crate) struct ProgressState {
     identity: StoreIdentity,
     standing: Standing,
     mark: ProgressMark,
-    peers: BTreeMap<u64, ProgressMark>,
+    pub(crate) peers: BTreeMap<u64, ProgressMark>,
     have_peers_changed: bool,
 }
 
@@ -180,31 +179,22 @@ impl Progress {
     }
 }
 
-/// Deletes the data of a node that has decided to discard it. Returns whether it did. An interrupted call can be
-/// repeated. The caller has locked the directory, and has not opened the tables.
-pub(crate) fn finish_discard(files: &dyn Files) -> io::Result<bool> {
+/// Deletes the data of a node that has decided to discard it. An interrupted call can be repeated. The caller has
+/// locked the directory, and has not opened the tables.
+pub(crate) fn finish_discard(files: &dyn Files, delete_tables: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
     let Some(state) = ProgressState::read(files).filter(|state| state.standing == Standing::Discarded) else {
-        return Ok(false);
+        return Ok(());
     };
     for (name, _) in files.list()? {
         if name != PROGRESS_FILE && (is_store_file(&name) || is_preallocated(&name)) {
             files.remove_in_steps(&name)?;
         }
     }
-    for entry in std::fs::read_dir(files.directory()).into_iter().flatten().flatten() {
-        if entry.file_name().to_str().is_some_and(is_database_directory) {
-            // The directory itself stays, because it may be a link or a mount point.
-            for file in std::fs::read_dir(entry.path())? {
-                let path = file?.path();
-                if path.is_dir() { std::fs::remove_dir_all(path)? } else { remove_in_steps(&path)? }
-            }
-            crate::files::sync_directory(&entry.path())?;
-        }
-    }
+    delete_tables()?;
     files.sync_directory()?;
     let file = files.open(PROGRESS_FILE)?;
     file.write_at(0, &ProgressState { standing: Standing::Incomplete, ..state }.encode_own())?;
-    file.sync().map(|()| true)
+    file.sync()
 }
 
 impl Store {

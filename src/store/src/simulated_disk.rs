@@ -9,10 +9,13 @@
 )]
 
 mod latency;
+mod losses;
 
 use self::latency::DiskLatency;
 use super::files::{File, Files};
 use super::{RecoveredStore, StoreConfig, StoreError};
+use crate::progress::finish_discard;
+use crate::segment_pool::free_space_for_start;
 use crate::table_engine::{EngineError, MemoryEngine, TableEngine};
 use nightjar_base::ChangedRow;
 use nightjar_platform::thread::Condvar;
@@ -69,6 +72,8 @@ struct DiskState {
     power_cut_at_call: u64,
     single_failure_at_call: u64,
     capacity_bytes: u64,
+    /// The size of the rows of the [`SimTables`] on this disk.
+    table_bytes: u64,
     sync_count: u64,
     drops_syncs: bool,
     current_process_id: u64,
@@ -115,7 +120,8 @@ impl DiskState {
     }
 
     fn used_bytes(&self) -> u64 {
-        self.inodes_by_name.values().map(|&inode| self.inodes[inode].cached_content.len() as u64).sum()
+        let files = self.inodes_by_name.values().map(|&inode| self.inodes[inode].cached_content.len() as u64);
+        files.sum::<u64>() + self.table_bytes
     }
 
     fn apply_directory_change(&mut self, change: DirectoryChange, process: u64) -> io::Result<()> {
@@ -165,6 +171,7 @@ impl SimDisk {
             power_cut_at_call: u64::MAX,
             single_failure_at_call: u64::MAX,
             capacity_bytes: u64::MAX,
+            table_bytes: 0,
             sync_count: 0,
             drops_syncs: false,
             current_process_id: 0,
@@ -456,15 +463,32 @@ impl SimTables {
 
     /// A copy of the rows on another disk.
     pub fn image(&self, disk: &SimDisk) -> Self {
+        let image = Self::new(disk, self.failure_rate);
+        image.store_rows(&self.all_rows(), u64::MAX).unwrap();
+        image
+    }
+
+    fn all_rows(&self) -> Vec<Change> {
         let mut rows = Vec::new();
         let mut each = |key: &[u8], value: &[u8]| {
             rows.push(Change { key: key.to_vec(), value: Some(value.to_vec()) });
             ControlFlow::Continue(())
         };
         self.rows.range(&[], &[0xff; 64], &mut each).unwrap();
-        let image = Self::new(disk, self.failure_rate);
-        image.rows.write(&rows).unwrap();
-        image
+        rows
+    }
+
+    /// Applies `chunk`, unless it needs more than `free` bytes of the disk.
+    fn store_rows(&self, chunk: &[Change], free: u64) -> Result<(), EngineError> {
+        let size = |key: &[u8], value: Option<&[u8]>| value.map_or(0, |value| (key.len() + value.len()) as u64);
+        let before: u64 = chunk.iter().map(|row| size(&row.key, self.rows.get(&row.key).unwrap().as_deref())).sum();
+        let after: u64 = chunk.iter().map(|row| size(&row.key, row.value.as_deref())).sum();
+        if after.saturating_sub(before) > free {
+            return Err(TablesError::Unavailable(io::Error::from(io::ErrorKind::StorageFull).to_string()).into());
+        }
+        let mut state = self.disk.state.lock();
+        state.table_bytes = (state.table_bytes + after).saturating_sub(before);
+        self.rows.write(chunk)
     }
 }
 
@@ -500,7 +524,7 @@ impl TableEngine for SimTables {
             (loses_power, is_applied, fails)
         };
         if !(loses_power || fails) || is_applied {
-            self.rows.write(chunk)?;
+            self.store_rows(chunk, self.disk.free_space().unwrap())?;
         }
         if loses_power {
             return Err(EngineError::Lost(power_off_error().to_string()));
@@ -515,7 +539,13 @@ impl TableEngine for SimTables {
             return Err(EngineError::Lost(power_off_error().to_string()));
         }
         let new = changes.filter(|(key, value)| value.is_some() && matches!(self.rows.get(key), Ok(None)));
-        self.rows.write(&new.map(|(key, _)| Change { key: key.to_vec(), value: Some(Vec::new()) }).collect::<Vec<_>>())
+        drop(state);
+        let keys: Vec<_> = new.map(|(key, _)| Change { key: key.to_vec(), value: Some(Vec::new()) }).collect();
+        self.store_rows(&keys, self.disk.free_space().unwrap())
+    }
+
+    fn size(&self) -> (u64, u64) {
+        (self.disk.state.lock().table_bytes, 0)
     }
 
     fn reopen(&self) -> Result<(), EngineError> {
@@ -528,5 +558,16 @@ impl TableEngine for SimTables {
 /// # Errors
 /// Like [`Store::open`](crate::Store::open).
 pub fn open(config: StoreConfig, disk: &SimDisk, tables: &Arc<SimTables>) -> Result<RecoveredStore, StoreError> {
-    RecoveredStore::open_with(config, Arc::new(disk.clone()), Arc::clone(tables) as _, None, BASE_PROTOCOL)
+    let delete_tables = || {
+        let rows: Vec<_> = tables.all_rows().into_iter().map(|row| Change { value: None, ..row }).collect();
+        tables.store_rows(&rows, 0).map_err(io::Error::other)
+    };
+    finish_discard(disk, delete_tables).map_err(|source| StoreError::io("cannot discard", disk.directory(), source))?;
+    let open = || {
+        RecoveredStore::open_with(config.clone(), Arc::new(disk.clone()), Arc::clone(tables) as _, None, BASE_PROTOCOL)
+    };
+    match open() {
+        Err(error) if error.to_string().contains("no storage space") && free_space_for_start(disk) => open(),
+        opened => opened,
+    }
 }

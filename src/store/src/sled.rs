@@ -21,7 +21,7 @@ mod files;
 pub(crate) use compaction::is_database_directory;
 pub(crate) use errors::OpenError;
 pub use failed_reads::install_recovery_guard;
-pub(crate) use files::wait_until_closed;
+pub(crate) use files::{delete_database, wait_until_closed};
 
 use super::files::{drop_cached_pages, is_disk_full, sync_directory};
 use crate::table_engine::{CompactionStep, EngineError, TableEngine};

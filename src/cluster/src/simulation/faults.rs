@@ -1,6 +1,8 @@
 //! Random faults: partitions, delays, lost and repeated requests, crashes with lost writes, changes of leaders, drained
-//! nodes, pauses, CPU throttling, wrong clocks, other queue limits, checkpoints and compactions.
+//! nodes, pauses, CPU throttling, wrong clocks, other queue limits, checkpoints and compactions, full
+//! disks, damaged records and older copies of a node.
 
+use super::injected_faults::InjectedFault;
 use super::world::World;
 use crate::operator::commands::ClusterCommand;
 use crate::raft::Group;
@@ -19,12 +21,13 @@ const OPERATOR_COMMAND_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) async fn inject_faults(world: &World, steps: u64, random: &mut Random) {
     for _ in 0..steps {
         task::sleep(Duration::from_millis(20 + random.below(500))).await;
+        world.restart_for_repairs().await;
         inject_random_fault(world, random).await;
     }
 }
 
 async fn inject_random_fault(world: &World, random: &mut Random) {
-    match random.below(28) {
+    match random.below(35) {
         0 => isolate_random_node(world, random),
         1 => cut_one_direction(world, random),
         2 => partition_network(world, random),
@@ -32,6 +35,7 @@ async fn inject_random_fault(world: &World, random: &mut Random) {
         4 | 5 => {
             world.history.record_event(|| "all faults have ended".to_owned());
             world.heal_network();
+            world.release_disks();
         }
         6 | 7 => degrade_links(world, random),
         8..=11 => crash_random_node(world, random).await,
@@ -46,6 +50,9 @@ async fn inject_random_fault(world: &World, random: &mut Random) {
         23 | 24 if world.profile.queue_overflow.is_some() => world.change_queue_limits(random),
         25 => world.pause(random_node_index(world, random), Duration::from_millis(random.below(4_000))).await,
         26 => world.throttle(random_node_index(world, random), 0, random.below(20)).await,
+        27 | 28 => world.fill_disk(random_node_index(world, random), random.below(2) * random.below(300_000)),
+        29 if world.fault != InjectedFault::LostLog => world.save_image(random_node_index(world, random)),
+        30..=33 => lose_data(world, random).await,
         _ => task::sleep(Duration::from_millis(random.below(3_000))).await,
     }
 }
@@ -134,6 +141,21 @@ async fn crash_random_node(world: &World, random: &mut Random) {
     world.crash(number, random).await;
     if random.below(3) == 0 {
         // Restart the node before the other nodes have noticed the crash.
+        world.start(number);
+    }
+}
+
+async fn lose_data(world: &World, random: &mut Random) {
+    let number = random_node_index(world, random);
+    let is_lost = match random.below(2) {
+        0 => world.damage_last_record(number, random).await,
+        _ => world.return_to_image(number).await,
+    };
+    if is_lost && random.below(2) == 0 {
+        // The dangerous case: another node with the lost entries is gone when this one returns.
+        crash_random_node(world, random).await;
+    }
+    if is_lost && world.node(number).is_none() {
         world.start(number);
     }
 }

@@ -124,6 +124,8 @@ pub(super) struct Counts {
     pub(super) received: u64,
     pub(super) wills: u64,
     pub(super) recorded: u64,
+    /// The times that a node has lost or discarded data.
+    pub(super) repairs: u64,
 }
 
 /// The history of one run.
@@ -164,6 +166,10 @@ impl History {
 
     pub(super) fn events(&self) -> Vec<String> {
         self.0.lock().events.clone()
+    }
+
+    pub(super) fn count_repair(&self) {
+        self.0.lock().counts.repairs += 1;
     }
 
     pub(super) fn counts(&self) -> Counts {

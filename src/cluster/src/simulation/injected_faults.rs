@@ -31,7 +31,7 @@ pub(super) enum InjectedFault {
     None,
     /// The disk reports writes as synced that are not, so acknowledgements come too early.
     LyingDisk,
-    /// A node restarts under its old ID, but has lost its log.
+    /// A node restarts under its old ID, and does not notice that it has lost its log.
     LostLog,
     /// The epoch of a detached connection is ignored, so the end of an old connection detaches the new one.
     NoEpoch,
@@ -87,6 +87,7 @@ impl InjectedFault {
             Self::Without(Safeguard::FinishJoint) => LastingFault::MovingVotes,
             Self::Without(Safeguard::MoveVotes) => LastingFault::LostMinority,
             Self::Without(Safeguard::FollowDisks) => LastingFault::SlowDisks,
+            Self::Without(Safeguard::LimitByMajority | Safeguard::DiscardFullCopy) => LastingFault::FullDisks,
             _ => return None,
         })
     }
@@ -96,6 +97,7 @@ impl InjectedFault {
         DISABLED_SAFEGUARDS.set(match self {
             Self::Without(Safeguard::FenceForwarded) => vec![Safeguard::FenceForwarded, Safeguard::AnnounceFences],
             Self::Without(safeguard) => vec![safeguard],
+            Self::LostLog => vec![Safeguard::DetectLostEntries],
             Self::NoRoutesDuringSnapshot => {
                 vec![Safeguard::LeaseForFollowers, Safeguard::KeepLog, Safeguard::GiveUpWhenStalled]
             }
@@ -111,7 +113,9 @@ impl InjectedFault {
 }
 
 /// The faults that random runs detect within a few seeds.
-pub(super) const QUICKLY_DETECTED_FAULTS: [InjectedFault; 15] = [
+pub(super) const QUICKLY_DETECTED_FAULTS: [InjectedFault; 17] = [
+    InjectedFault::Without(Safeguard::LimitByMajority),
+    InjectedFault::Without(Safeguard::DiscardFullCopy),
     InjectedFault::LyingDisk,
     InjectedFault::LostLog,
     InjectedFault::NoPublicationDedup,

@@ -6,8 +6,8 @@
 use super::quiescence::{self, wait_until};
 use super::service::{ServiceCheck, does_node_serve_client};
 use super::steady_publisher::SteadyPublisher;
-use super::world::{DAY_MS, FaultProfile, World};
-use super::{load, routine_events};
+use super::world::{DAY_MS, FaultProfile, UNLIMITED_DISKS, World};
+use super::{full_disks, load, routine_events};
 use crate::operator::commands::ClusterCommand;
 use crate::raft::RaftTiming;
 use crate::requests::ClusterRequest;
@@ -55,9 +55,12 @@ pub(super) enum LastingFault {
     Throttling,
     /// A client of a paused node connects to another node. Its old connection must not receive any message.
     PausedTakeover,
+    /// A backlog fills disks of unequal size, until its consumer returns.
+    FullDisks,
 }
 
-const ALL: [LastingFault; 15] = [
+const ALL: [LastingFault; 16] = [
+    LastingFault::FullDisks,
     LastingFault::MissEachOther,
     LastingFault::OneWay,
     LastingFault::LostMinority,
@@ -113,7 +116,11 @@ impl LastingFault {
     /// Sets this as the lasting fault in `profile`, and adjusts the other parameters to suit it.
     pub(super) fn configure_profile(self, profile: &mut FaultProfile) {
         profile.lasting_fault = Some(self);
+        if self != Self::FullDisks {
+            profile.disk_bytes = UNLIMITED_DISKS;
+        }
         match self {
+            Self::FullDisks => profile.queue_overflow = None,
             Self::MovingVotes => (profile.nodes, profile.replicas) = (profile.nodes.max(4), 3),
             Self::LostMinority => profile.nodes = 5,
             // Use the default timeouts, because an election takes a few disk syncs.
@@ -207,6 +214,11 @@ impl LastingFault {
                 let numbers = shuffled_indexes(count, random);
                 let extra = Duration::from_millis(random.below(5_000));
                 routine_events::assert_takeover_from_paused(world, (numbers[0], numbers[1]), extra).await;
+            }
+            Self::FullDisks => {
+                for _ in 0..=random.below(2) {
+                    full_disks::fill_and_drain(world, random).await?;
+                }
             }
             Self::LateProcess => isolate_until_fenced(world, random, &mut service).await,
             Self::StuckForwarding => {

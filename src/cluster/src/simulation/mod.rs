@@ -9,6 +9,7 @@
 //! | `client`, `live_subscriber`, `mqtt_client` | random clients; their connections |
 //! | `faults` | random faults |
 //! | `lasting_faults`, `service`, `load`, `steady_publisher` | faults during which a healthy majority must serve clients |
+//! | `full_disks` | a backlog that fills disks of unequal size |
 //! | `history`, `quiescence`, `reachability`, `check` | what clients sent and received, and whether it is right |
 //! | `streams` | a stream of the clients' topics, its reader, and their checks |
 //! | `replicas` | compares the replicas at every step |
@@ -26,6 +27,7 @@
 mod check;
 mod client;
 mod faults;
+mod full_disks;
 mod history;
 mod impairments;
 mod injected_faults;
@@ -104,6 +106,7 @@ async fn run_and_check(world: &Arc<World>, has_stream: bool, random: &mut Random
     } else {
         check::check_history(&world.history, &world.running_nodes()[0], &world.profile);
         Box::pin(reachability::check_transient_delivery(world)).await;
+        Box::pin(service::check_every_node_serves(world)).await;
     }
     world.stop_all_nodes().await;
 }
@@ -116,7 +119,7 @@ async fn run_world(world: &Arc<World>, has_stream: bool, random: &mut Random) ->
         streams::create_stream(world).await?;
         reader = Some(task::spawn(StreamReader::run(Arc::clone(world), Random(random.next()))));
     }
-    world.save_first_image();
+    (0..world.node_count()).for_each(|number| world.save_image(number));
     let clients = (0..world.profile.clients).map(|client| SimulatedClient::new(client, Random(random.next())));
     let tasks: Vec<_> = clients.map(|client| task::spawn(client.run(Arc::clone(world)))).collect();
     let live_subscriber_task = task::spawn(live_subscriber::run(Arc::clone(world), Random(random.next())));

@@ -33,27 +33,41 @@ pub(super) async fn wait_until(mut find_missing: impl FnMut() -> Option<String>)
 /// Ends all faults, starts all nodes, and waits until they serve clients.
 pub(super) async fn wait_until_serving(world: &Arc<World>) -> Result<(), String> {
     world.heal_network();
-    for number in 0..world.node_count() {
-        if world.node(number).is_none() {
-            world.start(number);
+    world.release_disks();
+    let serving = async {
+        loop {
+            world.restart_for_repairs().await;
+            (0..world.node_count())
+                .filter(|number| world.node(*number).is_none())
+                .for_each(|number| world.start(number));
+            resume_draining_nodes(world).await;
+            if describe_node_out_of_service(world).is_none() {
+                return;
+            }
+            task::sleep(Duration::from_millis(POLL_INTERVAL_MS)).await;
         }
-    }
-    if task::timeout(Duration::from_millis(WAIT_TIMEOUT_MS), resume_draining_nodes(world)).await.is_err() {
+    };
+    task::timeout(Duration::from_millis(2 * WAIT_TIMEOUT_MS), serving).await.map_err(|_| {
         let states: Vec<String> = world.running_nodes().iter().map(|node| describe_groups(node)).collect();
-        return Err(format!("who was drained cannot stay:\n    {}", states.join("\n    ")));
-    }
-    wait_until(|| world.running_nodes().iter().find_map(|node| not_serving_reason(node))).await
+        format!("{}:\n    {}", describe_node_out_of_service(world).unwrap_or_default(), states.join("\n    "))
+    })
+}
+
+fn describe_node_out_of_service(world: &World) -> Option<String> {
+    (0..world.node_count()).find_map(|number| match world.node(number) {
+        Some(node) if node.member.may_acknowledge() => not_serving_reason(&node),
+        Some(node) => Some(format!("{} has no lease: {:?}", node.id, node.member.status().unready())),
+        None => Some(format!("node {number} does not start")),
+    })
 }
 
 /// Resumes the nodes that are still draining, because a `resume` command may have failed during the faults.
 async fn resume_draining_nodes(world: &World) {
     for node in world.running_nodes() {
-        let drained =
-            || node.member.node.control.lock().node(node.id).is_some_and(|node| node.stage() == Stage::Draining);
-        while !node.member.may_acknowledge() || drained() {
+        if node.member.node.control.lock().node(node.id).is_some_and(|node| node.stage() == Stage::Draining) {
             // If the command fails, the next round of polling sends it again.
-            let _ = node.member.command(ClusterCommand::Resume(node.id.to_string())).await;
-            task::sleep(Duration::from_millis(POLL_INTERVAL_MS)).await;
+            let resumed = node.member.command(ClusterCommand::Resume(node.id.to_string()));
+            let _ = task::timeout(Duration::from_secs(5), resumed).await;
         }
     }
 }

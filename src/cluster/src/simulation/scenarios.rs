@@ -8,7 +8,7 @@ use super::injected_faults::InjectedFault;
 use super::lasting_faults::keep_purging_logs;
 use super::node::SimulatedNode;
 use super::scripted_client::{Client, with_session, with_will, without_session};
-use super::world::{FaultProfile, JOURNAL_BUDGET_BYTES, World};
+use super::world::{FaultProfile, JOURNAL_BUDGET_BYTES, UNLIMITED_DISKS, World};
 use super::{node_log, quiescence};
 use crate::raft::RaftTiming;
 use crate::requests::{ClusterRequest, RaftRpc};
@@ -49,6 +49,7 @@ pub(super) fn scenario_profile() -> FaultProfile {
         max_cached_log_bytes: 1 << 20,
         checkpoint_overlay_bytes: 1 << 20,
         journal_budget: JOURNAL_BUDGET_BYTES,
+        disk_bytes: UNLIMITED_DISKS,
         disk_jitter: 0,
         clocks_agree: true,
         max_drift: 0,

@@ -53,6 +53,15 @@ pub(super) async fn does_node_serve_client(world: &World, slot: usize, limit: Du
     }
 }
 
+/// The liveness invariant: once the faults have ended, every node stores new messages without an operator's command.
+pub(super) async fn check_every_node_serves(world: &World) {
+    for node in world.running_nodes() {
+        if !try_client_session(world, &node, &format!("last at {}", node.id), SERVICE_TIME_LIMIT).await {
+            world.history.record_violation(format!("{} stores no message after all faults have ended", node.id));
+        }
+    }
+}
+
 async fn try_client_session(world: &World, node: &SimulatedNode, client_id: &str, limit: Duration) -> bool {
     let begin = world.elapsed_ms();
     let step = |name: &str, is_done: bool| {

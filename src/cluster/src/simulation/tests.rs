@@ -58,14 +58,15 @@ fn run_seed_twice(seed: u64, fault: InjectedFault) -> Outcome {
     first
 }
 
-/// Fails if any seed has a violation. Returns the numbers of connections, publications, acknowledgements, deliveries
-/// and recorded messages.
-fn check_seeds(seeds: Range<u64>, fault: InjectedFault, run: fn(u64, InjectedFault) -> Outcome) -> [u64; 5] {
+/// Fails if any seed has a violation. Returns the numbers of connections, publications, acknowledgements, deliveries,
+/// recorded messages and repairs.
+fn check_seeds(seeds: Range<u64>, fault: InjectedFault, run: fn(u64, InjectedFault) -> Outcome) -> [u64; 6] {
     let (clock, total) = (Clock::machine(), seeds.end - seeds.start);
-    let (mut done, mut failed, mut sums) = (0_u64, Vec::new(), [0; 5]);
+    let (mut done, mut failed, mut sums) = (0_u64, Vec::new(), [0; 6]);
     let each = |seed, outcome: Outcome| {
         let counts = outcome.counts;
-        let counts = [counts.connected, counts.published, counts.acknowledged, counts.received, counts.recorded];
+        let counts =
+            [counts.connected, counts.published, counts.acknowledged, counts.received, counts.recorded, counts.repairs];
         sums.iter_mut().zip(counts).for_each(|(sum, count)| *sum += count);
         if total == 1 {
             println!("seed {seed}: {}\n  {}", outcome.summary, outcome.events.join("\n  "));
@@ -87,7 +88,7 @@ fn check_seeds(seeds: Range<u64>, fault: InjectedFault, run: fn(u64, InjectedFau
 
 #[test]
 fn guarantees_hold_under_random_faults() {
-    let [connected, published, acknowledged, delivered, recorded] =
+    let [connected, published, acknowledged, delivered, recorded, repairs] =
         check_seeds(default_seeds(DEFAULT_SEED_COUNT), InjectedFault::None, run_seed);
     // Require some traffic, because the test would prove nothing without it.
     assert!(
@@ -97,7 +98,7 @@ fn guarantees_hold_under_random_faults() {
             && delivered > 20 * DEFAULT_SEED_COUNT,
         "{connected} accepted, {published} published, {acknowledged} acknowledged, {delivered} delivered"
     );
-    assert!(recorded > 10 * DEFAULT_SEED_COUNT, "{recorded} recorded");
+    assert!(recorded > 10 * DEFAULT_SEED_COUNT && repairs > 0, "{recorded} recorded, {repairs} repairs");
 }
 
 #[test]
@@ -129,7 +130,7 @@ fn many() {
     let is_repeated = std::env::var("NIGHTJAR_SIM_TWICE").is_ok_and(|value| !value.is_empty());
     let sums =
         check_seeds(seeds_from_env(1_000), fault_from_env(), if is_repeated { run_seed_twice } else { run_seed });
-    println!("{sums:?} accepted, published, acknowledged, delivered, recorded");
+    println!("{sums:?} accepted, published, acknowledged, delivered, recorded, repairs");
 }
 
 /// Passes each seed that detects `fault`, with its violation, to `each` until that returns `Break`.

@@ -5,7 +5,7 @@
 
 use super::injected_faults::InjectedFault;
 use super::quiescence;
-use super::world::{FaultProfile, World};
+use super::world::{FaultProfile, UNLIMITED_DISKS, World};
 use crate::raft::RaftTiming;
 use crate::rpc::LinkConditions;
 use nightjar_base::{NodeId, ShardId, Wall};
@@ -34,6 +34,7 @@ fn transfer_test_profile() -> FaultProfile {
         // This limit is so high that no checkpoint delays proposals.
         checkpoint_overlay_bytes: 16 << 20,
         journal_budget: 16 << 20,
+        disk_bytes: UNLIMITED_DISKS,
         disk_jitter: 0,
         clocks_agree: true,
         max_drift: 0,

@@ -2,6 +2,8 @@
 //!
 //! In some runs, each node's clock is a little fast or slow (see `FaultProfile::max_drift`).
 
+mod disks;
+
 use super::history::{self, History};
 use super::injected_faults::{InjectedFault, LostRequests};
 use super::lasting_faults::LastingFault;
@@ -16,7 +18,7 @@ use nightjar_platform::simulation::{self, Observer};
 use nightjar_platform::task;
 use nightjar_shard::{Overflow, QueueLimits};
 use nightjar_store::simulated_disk::{Random, SimDisk, SimTables, open};
-use nightjar_store::{RecoveredStore, StoreConfig};
+use nightjar_store::{ProgressMark, RecoveredStore, StoreConfig};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -27,6 +29,8 @@ use tempfile::TempDir;
 pub(super) const DAY_MS: u64 = 86_400_000;
 /// A journal size so small that segments are soon reused.
 pub(super) const JOURNAL_BUDGET_BYTES: u64 = 256 << 10;
+
+pub(super) const UNLIMITED_DISKS: [u64; 5] = [u64::MAX; 5];
 
 /// The cluster size, settings and kinds of faults of a run, all derived from its seed.
 #[derive(Clone, Copy, Debug)]
@@ -40,6 +44,8 @@ pub(super) struct FaultProfile {
     pub(super) max_cached_log_bytes: usize,
     pub(super) checkpoint_overlay_bytes: usize,
     pub(super) journal_budget: u64,
+    /// The size of each node's disk.
+    pub(super) disk_bytes: [u64; 5],
     /// The longest time that a healthy disk takes for a sync, in milliseconds.
     pub(super) disk_jitter: u64,
     /// Whether all clocks show the same time and run at the same speed.
@@ -81,6 +87,7 @@ impl FaultProfile {
             max_cached_log_bytes: [0, 2_000, 1 << 20][random.below(3) as usize],
             checkpoint_overlay_bytes: [2_000, 20_000, 1 << 20][random.below(3) as usize],
             journal_budget: JOURNAL_BUDGET_BYTES,
+            disk_bytes: [(); 5].map(|()| (1_200 + random.below(2_400)) << 10),
             disk_jitter: [0, 1, 4][random.below(3) as usize],
             clocks_agree,
             max_drift: if clocks_agree { 0 } else { [0, 20, 60][random.below(3) as usize] },
@@ -91,8 +98,10 @@ impl FaultProfile {
             },
             lasting_fault: LastingFault::random(random),
         };
-        if let Some(fault) = profile.lasting_fault {
-            fault.configure_profile(&mut profile);
+        match profile.lasting_fault {
+            Some(fault) => fault.configure_profile(&mut profile),
+            None if random.below(2) == 0 => profile.disk_bytes = UNLIMITED_DISKS,
+            None => {}
         }
         profile
     }
@@ -127,8 +136,10 @@ struct NodeSlotState {
     folder: TempDir,
     id: NodeId,
     running: Option<Arc<SimulatedNode>>,
-    /// A copy of the node's disk and tables, taken just after the cluster formed.
-    initial_disk_image: Option<(SimDisk, Arc<SimTables>)>,
+    /// The last copy of the node's disk and tables, and the node's progress at that time.
+    image: Option<(SimDisk, Arc<SimTables>, ProgressMark)>,
+    /// The node's progress before it last lost data.
+    lost_progress: ProgressMark,
 }
 
 /// The simulated cluster.
@@ -153,6 +164,7 @@ impl World {
         fault.disable_safeguards();
         let slot = |number: usize| {
             let disk = SimDisk::new(seed.wrapping_mul(31).wrapping_add(number as u64));
+            disk.set_capacity(profile.disk_bytes[number]);
             if fault == InjectedFault::LyingDisk {
                 disk.drop_syncs();
             }
@@ -168,7 +180,8 @@ impl World {
                 folder: tempfile::tempdir().unwrap(),
                 id: NodeId(0),
                 running: None,
-                initial_disk_image: None,
+                image: None,
+                lost_progress: ProgressMark::default(),
             }
         };
         let slots = (0..profile.nodes).map(slot).collect();
@@ -244,7 +257,6 @@ impl World {
             segment_bytes: (self.profile.journal_budget / 8).max(64 << 10),
             journal_budget: self.profile.journal_budget,
             checkpoint_overlay_bytes: slot.checkpoint_overlay_bytes,
-            free_space_floor: 0,
             reserve_bytes: 4 << 10,
             clock: slot.clock.clone(),
             fatal: Arc::new(move |why| history.record_event(|| format!("the store of {id} fails: {why}"))),
@@ -252,11 +264,16 @@ impl World {
         }
     }
 
-    fn open_store(&self, number: usize) -> RecoveredStore {
+    /// Returns `None` if another program has left too little space for a start.
+    fn open_store(&self, number: usize) -> Option<RecoveredStore> {
         let slots = self.slots.lock();
         let slot = &slots[number];
         match open(self.store_config(slot), &slot.disk, &slot.tables) {
-            Ok(opened) => opened,
+            Ok(opened) => Some(opened),
+            Err(error) if error.to_string().contains("no storage space") => {
+                self.history.record_event(|| format!("{} cannot start: {error}", slot.id));
+                None
+            }
             Err(error) => panic!("the store of node {number} does not open: {error}"),
         }
     }
@@ -267,7 +284,7 @@ impl World {
             let clock = &mut self.slots.lock()[number].clock;
             *clock = Clock::manual(Wall(clock.machine_start_time().0 + clock.tick().0));
         }
-        let opened = self.open_store(number);
+        let Some(opened) = self.open_store(number) else { return };
         let mut slots = self.slots.lock();
         let slot = &mut slots[number];
         slot.id = NodeId(opened.store().node());
@@ -319,7 +336,7 @@ impl World {
             disk.power_cut();
         }
         if self.fault == InjectedFault::LostLog {
-            self.restore_first_image(number);
+            self.restore_image(number);
         }
     }
 
@@ -371,24 +388,6 @@ impl World {
         slot.disk = slot.disk.next_process();
         slot.tables = Arc::new(slot.tables.next_process(&slot.disk));
         slot.disk.clone()
-    }
-
-    /// Saves the data that [`InjectedFault::LostLog`] restores.
-    pub(super) fn save_first_image(&self) {
-        for slot in self.slots.lock().iter_mut() {
-            let disk = slot.disk.image();
-            let tables = Arc::new(slot.tables.image(&disk));
-            slot.initial_disk_image = Some((disk, tables));
-        }
-    }
-
-    fn restore_first_image(&self, number: usize) {
-        let mut slots = self.slots.lock();
-        let slot = &mut slots[number];
-        if let Some((disk, tables)) = &slot.initial_disk_image {
-            slot.disk = disk.image();
-            slot.tables = Arc::new(tables.image(&slot.disk));
-        }
     }
 
     /// Chooses new random queue limits, and applies them to the running nodes as a configuration reload would.

@@ -1,7 +1,7 @@
 //! Manages sled's files directly: their lock, permissions, preallocation and crash leftovers.
 
 use super::SLED_SEGMENT_BYTES;
-use crate::files::{is_disk_full, sync_directory};
+use crate::files::{is_disk_full, remove_in_steps, sync_directory};
 use nightjar_platform::disk;
 use rustix::fs::{FlockOperation, flock};
 use std::fs::Permissions;
@@ -24,6 +24,16 @@ pub(crate) fn wait_until_closed(directory: &Path) -> std::io::Result<()> {
         std::thread::sleep(CLOSE_POLL_INTERVAL);
     }
     Err(std::io::Error::other("timed out waiting for the database to close"))
+}
+
+/// Deletes the closed database in `directory`. The directory stays, because it may be a link or a mount point.
+pub(crate) fn delete_database(directory: &Path) -> std::io::Result<()> {
+    super::compaction::clean_up_interrupted_compaction(directory)?;
+    for entry in std::fs::read_dir(directory)? {
+        let path = entry?.path();
+        if path.is_dir() { std::fs::remove_dir_all(path)? } else { remove_in_steps(&path)? }
+    }
+    sync_directory(directory)
 }
 
 /// Restricts sled's files to their owner, like all other files of the store, so that copies are private too. The files

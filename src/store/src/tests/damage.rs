@@ -266,10 +266,36 @@ fn checkpoints_wait_for_disk_space_and_slow_publishers_down() {
         submit(&store, vec![retain_topic_op(&store, &format!("t/{number}"), &[1; 4000])]);
         store.congested()
     });
-    wait_until("the pause is reported", || store.stats().checkpoint_held);
-    assert_eq!(store.stats().checkpoints, 0);
+    assert!(store.wait_blocking(store.submitted(), WAIT_TIMEOUT));
+    // The publisher has stopped early enough, but another program takes the space of the checkpoint.
+    disk.set_capacity(0);
+    store.core.segment_pool.delete_reserve_and_spares();
+    submit_and_wait(&store, vec![retain_topic_op(&store, "last", &[1; 4000])]);
+    store.checkpoint();
+    wait_until("the pause is reported", || store.stats().checkpoint_held && store.lacks_space());
     disk.set_capacity(u64::MAX);
-    wait_until("the journal is trimmed", || !store.congested());
+    wait_until("the journal is trimmed", || !store.congested() && !store.stats().checkpoint_held);
+    store.stop();
+}
+
+#[test]
+fn a_publisher_that_heeds_congestion_never_pauses_the_checkpoints() {
+    let (disk, tables) = new_disk_and_tables(1);
+    disk.set_capacity(4 << 20);
+    let store = start(StoreConfig { free_space_floor: u64::MAX, ..config_without_checkpoints() }, &disk, &tables);
+    let mut count = 0;
+    while !store.lacks_space() {
+        wait_until("room or a full disk", || !store.congested() || store.lacks_space());
+        submit_and_wait(&store, vec![retain_topic_op(&store, &format!("t/{count}"), &[1; 4000])]);
+        assert!(!store.stats().checkpoint_held && store.is_writable());
+        count += 1;
+    }
+    assert!(count > 400 && disk.used() < 3 << 20, "{count} messages in {} bytes", disk.used());
+    (0..count).for_each(|number| _ = submit(&store, vec![retain_topic_op(&store, &format!("t/{number}"), b"")]));
+    wait_until("the deletion makes room", || {
+        store.measure_allowance();
+        !store.congested()
+    });
     store.stop();
 }
 

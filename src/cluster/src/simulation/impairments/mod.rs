@@ -3,6 +3,7 @@
 mod clocks;
 mod large_messages;
 mod live_messages;
+mod repairs;
 mod shortages;
 mod slow_links;
 mod voters;
