@@ -137,9 +137,10 @@ impl RunningNode {
                 let result = scope.run("thread node", run).unwrap_or(Ok(()));
                 // After a fault, an orderly stop could wait for the part that has failed. Like a crash, an abrupt stop loses
                 // nothing that was acknowledged.
-                let (client_time, checkpoint_time) = match lifecycle.failure() {
-                    Some(_) => (Duration::ZERO, Duration::ZERO),
-                    None => (shutdown_timeout, FINAL_CHECKPOINT_TIMEOUT),
+                let is_abrupt = lifecycle.failure().is_some() || result.as_ref().is_err_and(Error::asks_for_restart);
+                let (client_time, checkpoint_time) = match is_abrupt {
+                    true => (Duration::ZERO, Duration::ZERO),
+                    false => (shutdown_timeout, FINAL_CHECKPOINT_TIMEOUT),
                 };
                 if let Err(error) = &result {
                     lifecycle.fail(error.to_string());

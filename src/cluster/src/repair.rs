@@ -85,7 +85,8 @@ impl Repair {
         let (mut full_since, mut logged) = (None, None);
         loop {
             let now = self.node.clock.tick();
-            let is_full = self.node.store.lacks_space_to_follow() && !self.health.has_quorum();
+            let store = &self.node.store;
+            let is_full = store.lacks_space_to_follow() && !(store.is_writable() && self.health.has_quorum());
             full_since = full_since.or(Some(now)).filter(|_| is_full && Safeguard::DiscardFullCopy.is_on());
             let mut status = if self.groups.trust().is_in_repair() { self.catch_up().await? } else { None };
             // Another program may fill the disk only briefly.

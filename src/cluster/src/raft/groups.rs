@@ -8,12 +8,16 @@ use crate::requests::RaftRpc;
 use crate::rpc::{RemoteError, RpcClient};
 use crate::safeguard::Safeguard;
 use bytes::Bytes;
+use futures_util::future::join_all;
 use nightjar_base::{NodeId, ShardId};
+use nightjar_platform::task;
 use nightjar_store::{Applier, Store};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
+
+const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The store, network client and timing that all Raft groups of a node share.
 pub(crate) struct GroupsConfig {
@@ -135,10 +139,8 @@ impl Groups {
         }
     }
 
-    /// Stops all groups.
+    /// Stops all groups. A group that waits for a full disk ends only with the store.
     pub(crate) async fn stop(&self) {
-        for group in &self.groups {
-            group.stop().await;
-        }
+        let _ = task::timeout(STOP_TIMEOUT, join_all(self.groups.iter().map(|group| group.stop()))).await;
     }
 }

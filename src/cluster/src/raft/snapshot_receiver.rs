@@ -183,7 +183,7 @@ impl SnapshotReceiver {
                     if let Err(error) = &written
                         && !has_logged.swap(true, Ordering::Relaxed)
                     {
-                        tracing::warn!(%error, group, "cannot store a snapshot: free disk space, or replace this node");
+                        tracing::warn!(%error, group, "cannot store a snapshot");
                     }
                     written.map_err(stopped_error)
                 }))

@@ -15,8 +15,8 @@ const CONSUMER_ID: &str = "backlog consumer";
 const MESSAGE_BYTES: usize = 12_000;
 /// More messages than any simulated disk can hold.
 const MAX_MESSAGES: usize = 600;
-/// The time without an acknowledgement after which the cluster counts as full.
-const FULL_AFTER_MS: u64 = 15_000;
+/// The time without an acknowledgement after which the publisher tries another node.
+const BLOCKED_AFTER: Duration = Duration::from_secs(3);
 /// The time in which the consumer must receive its backlog.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
@@ -46,7 +46,10 @@ pub(super) async fn fill_and_drain(world: &Arc<World>, random: &mut Random) -> R
 
     let drain = async {
         while !backlog.is_empty() {
-            let Some(mut consumer) = connect_anywhere(world, random, CONSUMER_ID, with_session).await else { continue };
+            world.restart_for_repairs().await;
+            task::sleep(RETRY_INTERVAL).await;
+            let Some(node) = world.random_running_node(random) else { continue };
+            let Some(mut consumer) = Client::connect(&node, CONSUMER_ID, with_session).await else { continue };
             consumer.receive_until_idle().await;
             consumer.received.iter().for_each(|payload| _ = backlog.remove(payload));
         }
@@ -62,29 +65,25 @@ pub(super) async fn fill_and_drain(world: &Arc<World>, random: &mut Random) -> R
     Ok(())
 }
 
-async fn connect_anywhere(
-    world: &World,
-    random: &mut Random,
-    id: &str,
-    options: fn(&mut nightjar_mqtt::Connect),
-) -> Option<Client> {
-    world.restart_for_repairs().await;
-    task::sleep(RETRY_INTERVAL).await;
-    Client::connect(&*world.random_running_node(random)?, id, options).await
-}
-
-/// Returns the acknowledged payloads.
+/// Publishes at one node after the other, until none accepts a message. Returns the acknowledged payloads.
 async fn publish_until_full(world: &World, random: &mut Random) -> Result<BTreeSet<String>, String> {
-    let (mut acknowledged, mut last_ack) = (BTreeSet::new(), world.elapsed_ms());
-    while world.elapsed_ms() < last_ack + FULL_AFTER_MS {
-        let Some(mut publisher) = connect_anywhere(world, random, "fills", without_session).await else { continue };
+    let (mut acknowledged, mut blocked_nodes) = (BTreeSet::new(), 0);
+    for number in (0..world.node_count()).cycle().skip(random.below(5) as usize) {
+        blocked_nodes += 1;
+        if blocked_nodes > world.node_count() {
+            break;
+        }
+        world.restart_for_repairs().await;
+        let Some(node) = world.node(number) else { continue };
+        let connected = Client::try_connect_within(&node, "fills", without_session, BLOCKED_AFTER).await;
+        let Some(mut publisher) = connected else { continue };
         loop {
             // Compression cannot halve such a payload.
             let payload: String = (0..MESSAGE_BYTES).map(|_| char::from(b' ' + random.below(95) as u8)).collect();
-            if !publisher.publish(TOPIC, &payload, QoS::AtLeastOnce).await {
+            if task::timeout(BLOCKED_AFTER, publisher.publish(TOPIC, &payload, QoS::AtLeastOnce)).await != Ok(true) {
                 break;
             }
-            last_ack = world.elapsed_ms();
+            blocked_nodes = 0;
             acknowledged.insert(payload);
             if acknowledged.len() > MAX_MESSAGES {
                 return Err("the cluster accepts more than its disks can hold".to_owned());
