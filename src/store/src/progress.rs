@@ -138,10 +138,10 @@ impl Progress {
 
     fn write(&self, must_sync: bool) -> io::Result<()> {
         let mut slot = self.file.lock();
-        let file = match &*slot {
+        let file = Arc::clone(match &*slot {
             Some(file) => file,
             None => slot.insert(self.files.open(PROGRESS_FILE).or_else(|_| self.files.create(PROGRESS_FILE))?),
-        };
+        });
         let mut state = self.state.lock();
         let mut bytes = state.encode_own();
         if std::mem::take(&mut state.have_peers_changed) {
@@ -150,6 +150,7 @@ impl Progress {
         }
         drop(state);
         file.write_at(0, &bytes).inspect_err(|_| self.state.lock().have_peers_changed = true)?;
+        drop(slot);
         if must_sync { file.sync().and_then(|()| self.files.sync_directory()) } else { Ok(()) }
     }
 
