@@ -177,6 +177,8 @@ services:
       - ./deploy/compose/mosquitto.conf:/mosquitto/config/mosquitto.conf:ro,z
       - ./deploy/compose/mosquitto.sh:/mosquitto/config/mosquitto.sh:ro,z
     networks: [outside]
+    # Time to save the queues. A kill loses the messages since the last save.
+    stop_grace_period: 90s
     ports:
       - "127.0.0.1:${MOSQUITTO_PORT:-1884}:1883"
     healthcheck:
