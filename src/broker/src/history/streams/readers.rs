@@ -4,9 +4,10 @@
 //! operation queues a page and advances the stored position. A transient session's position is in memory.
 
 use super::pages::{MAX_PAGE_BYTES, MAX_PAGE_ENTRIES, PageReader};
-use super::{scan, with_stream_properties};
+use super::{ARRIVAL_TIME_PROPERTY, arrival_time, scan, with_stream_properties};
 use crate::Broker;
 use crate::core::commit::commit;
+use crate::core::consumer::read_queue_page;
 use crate::core::deliver::backlog;
 use crate::core::message::MessageView;
 use crate::core::outbound::client::{ClientHandle, CloseReason};
@@ -18,6 +19,7 @@ use crate::history::edits::readers::{ReaderPermissions, Verdict, delivered_prefi
 use crate::history::stream_catalog;
 use crate::history::stream_catalog::watchers::StreamWatch;
 use nightjar_base::{QueueId, SessionId, ShardId, Tick};
+use nightjar_mqtt::property::{Forwarded, forwarded_in};
 use nightjar_mqtt::{Message, QoS, SubscriptionOptions};
 use nightjar_platform::task;
 use nightjar_policy::Rights;
@@ -207,6 +209,8 @@ struct StreamReader {
     skipped_message_count: u64,
     /// Loaded when the start position is resolved.
     permissions: ReaderPermissions,
+    /// The sequence number of the last denied message in the session's queue that was found to be from this reader.
+    verified_sequence: Option<u64>,
     /// The reader position that is stored in the persistent session, and the time at which it was stored.
     saved_position_and_time: (StreamPosition, Tick),
 }
@@ -229,6 +233,7 @@ impl StreamReader {
             unsent_entries: VecDeque::new(),
             skipped_message_count: 0,
             permissions: ReaderPermissions::default(),
+            verified_sequence: None,
             saved_position_and_time: (**start, broker.clock.tick()),
         })
     }
@@ -258,7 +263,7 @@ impl StreamReader {
         let broker = &*context.broker;
         let Some(next) = self.next_read_offset else { return self.resolve_start_offset(context).await };
         if let Some(denied) = denied {
-            return Ok(self.judge_queued_message(context, denied).await);
+            return self.judge_queued_message(context, denied).await;
         }
         // The message at which the reader waits may be in the unsent part of the queue. Reading on would end the wait.
         if self.permissions.is_waiting() && context.client.lock().has_qos1_or_2_backlog() {
@@ -297,12 +302,38 @@ impl StreamReader {
         Ok(step.max(reading))
     }
 
+    /// Whether this reader has queued the message. Its offset proves nothing, because any publisher can set that user
+    /// property. The label and the arrival time of a queue entry are the broker's own.
+    async fn has_queued(&self, context: &ReaderContext, denied: &DeniedEntry) -> Result<bool, RequestError> {
+        let (broker, offset) = (&*context.broker, denied.stream_offset);
+        let is_sent = self.next_send_offset().is_some_and(|next| offset < next);
+        let Some(queue) = context.subscriber.session.filter(|_| is_sent) else { return Ok(false) };
+        let (page, _) = read_queue_page(broker, queue, denied.sequence, 1).await?;
+        let Some(entry) = page.first().filter(|entry| entry.sequence == denied.sequence) else { return Ok(false) };
+        let arrived = arrival_time(entry);
+        let time = arrived.to_date_time();
+        let is_time = |property| matches!(property, Forwarded::User(ARRIVAL_TIME_PROPERTY, text) if text == time);
+        if entry.share != self.topic_prefix || !forwarded_in(entry.message.properties()).any(is_time) {
+            return Ok(false);
+        }
+        // A subscription to `$stream/` has no label, so the stream must confirm the message, unless it has trimmed it.
+        Ok(self.topic_prefix.is_some()
+            || scan::arrival_time_at_offset(broker, self.id, offset).await? == Some(arrived)
+            || offset < scan::stream_offset_range(broker, self.id).start)
+    }
+
     /// Decides whether the session's queue waits at a message for which the reader has lost its permission.
-    async fn judge_queued_message(&mut self, context: &ReaderContext, denied: &DeniedEntry) -> ReaderStepResult {
+    async fn judge_queued_message(
+        &mut self,
+        context: &ReaderContext,
+        denied: &DeniedEntry,
+    ) -> Result<ReaderStepResult, RequestError> {
+        if self.verified_sequence != Some(denied.sequence) && self.has_queued(context, denied).await? {
+            self.verified_sequence = Some(denied.sequence);
+        }
         let (broker, rights) = (&*context.broker, context.subscriber.rights());
         self.permissions.update(&rights);
-        // The offset is a user property, so the message may come from a replay or a publisher instead of this reader.
-        let verdict = if self.next_send_offset().is_none_or(|next| denied.stream_offset >= next) {
+        let verdict = if self.verified_sequence != Some(denied.sequence) {
             Verdict::Skip
         } else if rights.may_read_stream(&self.stream_name) {
             self.permissions.judge(broker, &rights, denied.stream_offset, &denied.topic)
@@ -311,10 +342,10 @@ impl StreamReader {
             Verdict::Wait
         };
         if self.permissions.save(broker).await.is_err() || verdict == Verdict::Wait {
-            return ReaderStepResult::Blocked;
+            return Ok(ReaderStepResult::Blocked);
         }
         context.resume_queue(verdict);
-        ReaderStepResult::Advanced
+        Ok(ReaderStepResult::Advanced)
     }
 
     /// Waits until the SUBACK is sent, and then resolves the subscription's start position to an offset.

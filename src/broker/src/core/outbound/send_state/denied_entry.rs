@@ -11,10 +11,11 @@ use nightjar_shard::Entry;
 use std::sync::Arc;
 use tokio::sync::Notify;
 
-/// A queued stream message that the client may not receive.
+/// A queued message that the client may not receive, and that claims to be from a stream. Publishers can set the same
+/// user property, so the reader must verify the claim.
 #[derive(Clone)]
 pub(crate) struct DeniedEntry {
-    sequence: u64,
+    pub(crate) sequence: u64,
     pub(crate) stream_offset: u64,
     pub(crate) topic: Arc<str>,
 }
