@@ -105,7 +105,10 @@ impl Bridges {
     /// Creates a manager without bridges.
     #[must_use]
     pub fn new(host: Arc<dyn BridgeHost>, handle: Handle, clock: Clock) -> Self {
-        Self { node: NodeContext { host, handle, clock, parallel_bridges: Arc::default() }, state: Mutex::default() }
+        Self {
+            node: NodeContext { host, handle, clock, parallel_bridges: Arc::default(), large_messages: Arc::default() },
+            state: Mutex::default(),
+        }
     }
 
     /// Replaces all bridges: starts new ones, reconfigures changed ones, and stops those that `configs` does not name.

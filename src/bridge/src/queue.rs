@@ -5,6 +5,7 @@
 use crate::connection::{ConnectionError, MqttConnection};
 use crate::edits::{FILTER_CHANGED, FilterHistory, IncomingActivity};
 use crate::parallel::ParallelBridges;
+use crate::sink::LargeMessagePool;
 use crate::status::{BridgeState, BridgeStatus};
 use crate::{BridgeConfig, BridgeHost};
 use nightjar_auth::Identity;
@@ -38,6 +39,7 @@ pub(crate) struct NodeContext {
     pub(crate) handle: Handle,
     pub(crate) clock: Clock,
     pub(crate) parallel_bridges: Arc<ParallelBridges>,
+    pub(crate) large_messages: Arc<LargeMessagePool>,
 }
 
 /// The session of one bridge at this broker.
@@ -168,6 +170,7 @@ impl Queue {
             let cause = match reason {
                 Reason::Expression if why == FILTER_CHANGED => "the edited filter rejects",
                 Reason::Expression => "an expression fails on",
+                Reason::TooLarge if why.contains("limits.memory_high_watermark") => "the broker cannot encode",
                 _ => "the remote permanently rejects",
             };
             tracing::warn!(bridge, %topic, why, held_back, "{cause} this message: it becomes a dead letter");

@@ -3,7 +3,7 @@
 use crate::mqtt::selection::exclusion_reason;
 use crate::mqtt::test_connection;
 use crate::queue::Queue;
-use crate::sink::{load_tls, sample_record};
+use crate::sink::{load_tls, max_message_bytes, sample_record};
 use nightjar_broker::StoredEntry;
 use nightjar_mqtt::Message;
 use nightjar_platform::task;
@@ -73,7 +73,7 @@ fn prepare_sample(queue: &Queue, sink: Option<&Sink>, sample: &Sample) -> Result
         record.ok_or(Preview { outcome: "unmatched", text: "no outgoing rule matches the topic".to_owned() })?;
     let (config, now) = (&queue.config, queue.node.clock.now());
     if let Some(sink) = sink {
-        sink.prepare(&mut record, config.selector.as_deref())?;
+        sink.prepare(&mut record, config.selector.as_deref(), max_message_bytes(&queue.node))?;
         let text = sink.preview(&record, now).unwrap_or_else(|why| why);
         return Ok((record, text));
     }
@@ -105,6 +105,7 @@ impl From<NotWritten> for Preview {
             NotWritten::Filtered(why) => ("filtered", why.to_owned()),
             NotWritten::NoValues => ("no_values", "the message has no values to write".to_owned()),
             NotWritten::Expression(why) => ("expression", why),
+            NotWritten::TooLarge(why) => ("rejected", why),
             NotWritten::Format(why) => ("rejected", why.to_owned()),
         };
         Self { outcome, text }

@@ -2,6 +2,7 @@
 //! and `1 == '1'` false.
 
 use super::environment::invalid_operation;
+use super::work::{BYTES_PER_STEP, charge_examining, charge_printing};
 use minijinja::value::ValueKind;
 use minijinja::{Error, State, Value};
 use std::cmp::Ordering;
@@ -15,7 +16,7 @@ fn number_in_text(value: &Value) -> Option<Value> {
 
 /// Charges for examining `value`, as MiniJinja's own comparisons do.
 fn charge(state: &State, value: &Value) -> Result<(), Error> {
-    let steps = value.as_bytes().map_or_else(|| value.len().unwrap_or(0), |bytes| bytes.len() / 64);
+    let steps = value.as_bytes().map_or_else(|| value.len().unwrap_or(0), |bytes| bytes.len() / BYTES_PER_STEP);
     state.consume_fuel(steps as u64)
 }
 
@@ -34,9 +35,40 @@ pub(crate) fn is_equal(state: &State, a: &Value, b: &Value) -> Result<bool, Erro
             let have_same_length = a.as_bytes().map(<[u8]>::len) == b.as_bytes().map(<[u8]>::len);
             have_same_length && charge(state, a).map(|()| a.as_bytes() == b.as_bytes())?
         }
-        _ if a.as_object().is_some() && b.as_object().is_some() => charge(state, a).map(|()| a == b)?,
+        _ if a.as_object().is_some() => is_identical(state, a, b)?,
         _ => a == b,
     })
+}
+
+/// Like `a == b`, but charges for each value that it visits, at any depth.
+fn is_identical(state: &State, a: &Value, b: &Value) -> Result<bool, Error> {
+    let (Some(left), Some(right)) = (a.as_object(), b.as_object()) else {
+        let shorter = a.as_bytes().zip(b.as_bytes()).map_or(0, |(a, b)| a.len().min(b.len()));
+        return state.consume_fuel((shorter / BYTES_PER_STEP) as u64).map(|()| a == b);
+    };
+    let is_map = a.kind() == ValueKind::Map;
+    if is_map != (b.kind() == ValueKind::Map) || a.is_tuple() != b.is_tuple() || (is_map && a.len() != b.len()) {
+        return Ok(false);
+    }
+    let matches = |one: &Value, other: Option<Value>| {
+        state.consume_fuel(1).and_then(|()| other.map_or(Ok(false), |other| is_identical(state, one, &other)))
+    };
+    if is_map {
+        for (key, member) in left.try_iter_pairs().into_iter().flatten() {
+            charge_examining(state, &key)?;
+            if !matches(&member, right.get_value(&key))? {
+                return Ok(false);
+            }
+        }
+        return Ok(true);
+    }
+    let mut others = b.try_iter()?;
+    for item in a.try_iter()? {
+        if !matches(&item, others.next())? {
+            return Ok(false);
+        }
+    }
+    Ok(others.next().is_none())
 }
 
 /// The order of two numbers or two texts, or `None` if a value is missing or null.
@@ -59,13 +91,14 @@ pub(crate) fn order(state: &State, a: &Value, b: &Value) -> Result<Option<Orderi
 /// Whether `value` is an item of a list, a key of a map or a part of a text.
 pub(crate) fn is_in(state: &State, value: &Value, container: &Value) -> Result<bool, Error> {
     if let Some(text) = container.as_str() {
-        charge(state, container)?;
+        charge(state, container).and(charge(state, value)).and(charge_printing(state, value))?;
         return Ok(value.as_str().map_or_else(|| text.contains(&value.to_string()), |part| text.contains(part)));
     }
     if container.as_object().is_none() {
         return Err(invalid_operation(format!("`in` needs text, a list or a map, found {}", container.kind())));
     }
     if container.kind() == ValueKind::Map {
+        charge_examining(state, value)?;
         let has_key = |key: &Value| container.get_item(key).is_ok_and(|member| !member.is_undefined());
         let other_spelling = if value.is_number() { Some(value.to_string().into()) } else { number_in_text(value) };
         return Ok(has_key(value) || other_spelling.as_ref().is_some_and(has_key));

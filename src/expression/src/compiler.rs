@@ -8,6 +8,7 @@
 
 use super::environment::{self, Guard};
 use super::scope::VARIABLE_NAMES;
+use super::work::CHARGED_FILTERS;
 use minijinja::Value;
 use minijinja::machinery::ast::{self, BinOpKind, CallArg, CompareOpKind, Expr, UnaryOpKind};
 use minijinja::machinery::{Instruction, Instructions};
@@ -213,8 +214,16 @@ impl<'s> Compiler<'s> {
         self.value(parent)?;
         let at = self.operator_after(parent);
         let is_known = matches!(parent, Expr::Var(variable) if variable.id != "text");
-        let skip = (!is_known).then(|| self.jump_unless(Guard::Known, at));
-        self.sequence(key, get, at)?;
+        let guard = if key.is_some() { Guard::Indexed } else { Guard::Known };
+        let skip = (!is_known).then(|| self.jump_unless(guard, at));
+        if let Some(key) = key {
+            self.value(key)?;
+            if !matches!(key, Expr::Const(_)) {
+                let next = self.jump_unless(Guard::Key, at);
+                self.land(next);
+            }
+        }
+        self.add(get, at);
         skip.into_iter().for_each(|jump| self.land(jump));
         Ok(())
     }
@@ -223,7 +232,12 @@ impl<'s> Compiler<'s> {
         let none = Expr::Const(ast::Spanned::new(ast::Const { value: ().into() }, slice.expr.span()));
         let operands = [Some(&slice.expr), slice.start.as_ref(), slice.stop.as_ref(), slice.step.as_ref()];
         let operands = operands.map(|operand| (operand.unwrap_or(&none), operand.map(|_| Guard::Known)));
-        self.operation(&operands, self.operator_after(&slice.expr), Instruction::Slice)
+        let at = self.operator_after(&slice.expr);
+        self.guarded(&operands, at, |compiler| {
+            compiler.add(Instruction::ApplyFilter(environment::SLICE_FILTER, Some(4), UNCACHED), at);
+            compiler.add(Instruction::UnpackList(4), at);
+            compiler.sequence([], Instruction::Slice, at)
+        })
     }
 
     fn binary(&mut self, binary: &ast::BinOp<'s>, usage: Usage) -> Compiled {
@@ -261,8 +275,9 @@ impl<'s> Compiler<'s> {
             BinOpKind::Pow => (Instruction::Pow, Guard::NotNull),
             BinOpKind::Concat => (Instruction::StringConcat, Guard::Printable),
         };
-        // A list that is written out needs no guard. Its author means to repeat it, as in `[0] * 3`.
-        let operands = [left, right].map(|operand| (operand, (!matches!(operand, Expr::List(_))).then_some(guard)));
+        // A list that is written out needs no guard, unless it is printed. Its author means to repeat it, as in `[0] * 3`.
+        let needs_guard = |operand| !matches!(operand, &Expr::List(_)) || matches!(guard, Guard::Printable);
+        let operands = [left, right].map(|operand| (operand, needs_guard(operand).then_some(guard)));
         self.operation(&operands, at, instruction)
     }
 
@@ -339,6 +354,7 @@ impl<'s> Compiler<'s> {
         };
         self.traits.filter_names.push(name.to_owned());
         let guard = environment::guard_of_filter(name);
+        let name = CHARGED_FILTERS.into_iter().find(|charged| charged[1..] == *name).unwrap_or(name);
         self.apply(Some((input, guard)), &filter.args, at, |_, count| Instruction::ApplyFilter(name, count, UNCACHED))
     }
 

@@ -3,7 +3,7 @@
 //! A conversion never invents a value. Without a default, a null becomes unknown, and unsuitable input is an error.
 
 use super::environment::invalid_operation;
-use crate::payload;
+use crate::{payload, work};
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
 use minijinja::value::{Kwargs, Rest, ValueKind, ValueOrKwargs, from_args};
@@ -75,7 +75,7 @@ pub(crate) fn to_text(state: &State, value: &Value) -> Result<Value, Error> {
     match value.kind() {
         ValueKind::None => Ok(Value::UNDEFINED),
         ValueKind::Bytes => require_text(value).map(Value::from),
-        _ => filters::string(state, value),
+        _ => work::charge_printing(state, value).and_then(|()| filters::string(state, value)),
     }
 }
 

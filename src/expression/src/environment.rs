@@ -1,7 +1,7 @@
 //! The filters and tests that expressions can use, and those that the compiler inserts.
 
-use super::{comparison, conversion, time};
-use minijinja::value::{Rest, ValueKind};
+use super::{comparison, conversion, time, work};
+use minijinja::value::{Rest, ValueKind, ValueOrKwargs};
 use minijinja::{Environment, Error, ErrorKind, State, UndefinedBehavior, Value, tests};
 use nightjar_base::Wall;
 use std::cmp::Ordering;
@@ -15,6 +15,7 @@ const MAX_FUEL_PER_EVALUATION: u64 = 500_000;
 // Expressions cannot call the following names, because they are not identifiers.
 pub(crate) const AND_FILTER: &str = "?and";
 pub(crate) const OR_FILTER: &str = "?or";
+pub(crate) const SLICE_FILTER: &str = "?slice";
 pub(crate) const IN_TEST: &str = "?in";
 pub(crate) const NOT_IN_TEST: &str = "?not-in";
 
@@ -31,6 +32,10 @@ const ORDER_TESTS: [OrderTest; 4] = [
 #[derive(Clone, Copy)]
 pub(crate) enum Guard {
     Known,
+    /// Like `Known`, for a value whose item is read.
+    Indexed,
+    /// Accepts every key of an item, and charges for looking it up.
+    Key,
     /// Known and not null.
     NotNull,
     /// Like `NotNull`. Text and lists are errors, because MiniJinja would repeat them.
@@ -50,8 +55,10 @@ pub(crate) enum Guard {
 }
 
 impl Guard {
-    const ALL: [Self; 10] = [
+    const ALL: [Self; 12] = [
         Self::Known,
+        Self::Indexed,
+        Self::Key,
         Self::NotNull,
         Self::Factor,
         Self::Printable,
@@ -66,6 +73,8 @@ impl Guard {
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Known => "?known",
+            Self::Indexed => "?indexed",
+            Self::Key => "?key",
             Self::NotNull => "?not-null",
             Self::Factor => "?factor",
             Self::Printable => "?printable",
@@ -81,16 +90,19 @@ impl Guard {
     fn passes(self, state: &State, value: &Value) -> Result<bool, Error> {
         Ok(match (self, value.kind()) {
             (Self::True, _) => value.is_true(),
+            (Self::Key, _) => work::charge_examining(state, value).map(|()| true)?,
+            (Self::Indexed, ValueKind::String) => work::charge_indexing(state, value).map(|()| true)?,
             (Self::NotTrue, _) => !value.is_true(),
             (Self::NotFalse, _) => value.is_true() || is_unknown(state, value),
             (Self::NotNull | Self::Factor | Self::Sortable, ValueKind::Undefined) => false,
             (_, ValueKind::Undefined) => !is_unknown(state, value),
-            (_, ValueKind::None) => matches!(self, Self::Known),
+            (_, ValueKind::None) => matches!(self, Self::Known | Self::Indexed),
             (Self::Factor, kind) if !matches!(kind, ValueKind::Number | ValueKind::Bool) => {
                 let advice = "add `| float` for a number in quotes, or pad it with `'%06d' | format(…)`";
                 return Err(invalid_operation(format!("cannot multiply {kind}: {advice}")));
             }
             (Self::Printable, ValueKind::Bytes) => conversion::require_text(value).map(|_| true)?,
+            (Self::Printable, _) => work::charge_printing(state, value).map(|()| true)?,
             (Self::AnyKnown | Self::Joinable | Self::Sortable, ValueKind::Seq) => self.passes_list(state, value)?,
             _ => true,
         })
@@ -155,6 +167,7 @@ pub(crate) static ENVIRONMENT: LazyLock<Environment<'static>> = LazyLock::new(||
         if is_unknown(state, left) && !right.is_true() { left.clone() } else { right.clone() }
     });
     add_comparisons(&mut environment);
+    add_charges(&mut environment);
     environment.add_filter("float", conversion::to_float);
     environment.add_filter("int", conversion::to_integer);
     environment.add_filter("bool", conversion::to_boolean);
@@ -172,6 +185,35 @@ pub(crate) static ENVIRONMENT: LazyLock<Environment<'static>> = LazyLock::new(||
         .add_filter("omit", |state: &State, map: &Value, keys: Rest<Value>| select_keys(state, map, &keys, false));
     environment
 });
+
+/// Adds the filters and tests that charge for their work before they call MiniJinja's own.
+fn add_charges(environment: &mut Environment<'static>) {
+    environment.add_filter(SLICE_FILTER, work::charge_slicing);
+    for name in work::CHARGED_FILTERS {
+        environment.add_filter(name, move |state: &mut State, arguments: Rest<ValueOrKwargs>| {
+            work::apply_charged(state, &name[1..], arguments)
+        });
+    }
+    let (starts, ends) = (Value::from_function(tests::is_startingwith), Value::from_function(tests::is_endingwith));
+    for (name, test) in [("startingwith", starts), ("endingwith", ends)] {
+        environment.add_test(name, move |state: &mut State, text: &Value, part: &Value| {
+            // Only one end of a text is examined, but any other value is converted to text first.
+            if text.kind() != ValueKind::String {
+                work::charge_printing(state, text).and(work::charge_examining(state, text))?;
+            }
+            work::charge_printing(state, part).and(work::charge_examining(state, part))?;
+            test.call(state, &[text.clone(), part.clone()]).map(|result| result.is_true())
+        });
+    }
+    for (name, test) in [("lower", tests::is_lower as fn(&Value) -> bool), ("upper", tests::is_upper)] {
+        environment.add_test(name, move |state: &State, text: &Value| {
+            work::charge_examining(state, text).map(|()| test(text))
+        });
+    }
+    environment.add_test("sameas", |state: &State, a: &Value, b: &Value| {
+        work::charge_indexing(state, a).map(|()| tests::is_sameas(a, b))
+    });
+}
 
 /// Replaces MiniJinja's tests, so that `selectattr` compares like the operators.
 fn add_comparisons(environment: &mut Environment<'static>) {
@@ -212,9 +254,12 @@ fn select_keys(state: &State, map: &Value, keys: &[Value], keeps_listed: bool) -
     let Some(pairs) = pairs else { return Ok(Value::UNDEFINED) };
     let keys: BTreeSet<Value> = match keys {
         [list] if list.kind() == ValueKind::Seq => {
-            list.try_iter()?.map(|key| state.consume_fuel(1).map(|()| key)).collect::<Result<_, _>>()?
+            work::charge_examining(state, list)?;
+            list.try_iter()?.collect()
         }
-        keys => keys.iter().cloned().collect(),
+        keys => {
+            keys.iter().map(|key| work::charge_examining(state, key).map(|()| key.clone())).collect::<Result<_, _>>()?
+        }
     };
     if keeps_listed {
         // A missing key stays in the result as undefined, so that a typo is noticed.

@@ -10,6 +10,7 @@
 //! | `scope` | The variables of one message, and its limits on work and memory |
 //! | `selector` | The settings `exclude` and `filter` |
 //! | `time` | Reads the times that devices send |
+//! | `work` | Charges for the work that MiniJinja's fuel does not cover |
 
 mod comparison;
 mod compiler;
@@ -22,6 +23,7 @@ mod selector;
 #[cfg(test)]
 mod tests;
 pub mod time;
+mod work;
 
 pub use scope::{EvaluationScope, Input};
 pub use selector::Selector;
@@ -64,6 +66,8 @@ pub struct EvaluationError {
     why: String,
     /// The message lacks a field that the expression needs.
     pub is_field_missing: bool,
+    /// The parsed payload or the result exceeds [`EvaluationScope::with_memory_limit`].
+    pub exceeds_memory_limit: bool,
 }
 
 impl fmt::Display for EvaluationError {
@@ -97,6 +101,10 @@ impl Expression {
         self.error_at(why, None)
     }
 
+    fn memory_error(&self) -> EvaluationError {
+        EvaluationError { exceeds_memory_limit: true, ..self.error("the message needs too much memory") }
+    }
+
     /// An error at a byte offset in the source.
     fn error_at(&self, why: &str, at: Option<usize>) -> EvaluationError {
         let position = at.map(|at| describe_position(self.program.borrow_owner(), at)).unwrap_or_default();
@@ -104,6 +112,7 @@ impl Expression {
             setting_name: self.setting_name,
             why: one_line_excerpt(why) + &position,
             is_field_missing: false,
+            exceeds_memory_limit: false,
         }
     }
 

@@ -1,7 +1,7 @@
 //! Reads a payload as a value, without changing its numbers.
 
 use minijinja::value::Object;
-use nightjar_base::{JsonError, parse_json_payload_with};
+use nightjar_base::{JsonError, JsonSize, MAX_JSON_VALUES, parse_json_payload_with};
 use parking_lot::Mutex;
 use serde::de::{DeserializeOwned, DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor};
 use std::collections::HashMap;
@@ -10,11 +10,36 @@ use std::marker::PhantomData;
 
 /// An `f64` preserves every decimal number of this many characters, unless it has an exponent.
 const MAX_SHORT_NUMBER_BYTES: usize = 16;
+/// The length of JSON's longest escape for one byte, such as `\u0001`.
+pub const MAX_ESCAPE_BYTES: usize = 6;
 
 /// The payload as text, without surrounding white space, byte order mark and trailing NULs. `None` if it is not UTF-8.
 pub fn trimmed_text(payload: &[u8]) -> Option<&str> {
     // Windows programs can start a text with a byte order mark, and C programs can send its terminating NUL.
     Some(str::from_utf8(payload).ok()?.trim_start_matches('\u{feff}').trim_end_matches('\0').trim())
+}
+
+/// The memory that [`parse`] needs for `payload`. The result may be too low if that memory is certainly within `limit`.
+pub fn parsed_bytes(payload: &[u8], limit: usize) -> usize {
+    // A byte opens at most one object, so a small payload need not be examined.
+    let most_values = payload.len().min(MAX_JSON_VALUES);
+    let is_small = payload.len() + most_values * (JsonSize::of(b"{").memory() as usize) < limit;
+    if is_small || !trimmed_text(payload).is_some_and(|text| text.starts_with(['[', '{'])) {
+        return payload.len();
+    }
+    // A payload with too many values is never built.
+    let size = JsonSize::of(payload);
+    payload.len() + if size.values > MAX_JSON_VALUES { 0 } else { size.memory() as usize }
+}
+
+/// The length of `text` within a JSON string.
+pub fn escaped_length(text: &[u8]) -> usize {
+    let length = |byte: &u8| match byte {
+        b'"' | b'\\' | b'\n' | b'\r' | b'\t' | 0x08 | 0x0c => 2,
+        ..0x20 => MAX_ESCAPE_BYTES,
+        _ => 1,
+    };
+    text.iter().map(length).sum()
 }
 
 /// The text of those numbers in a payload that may have more digits than an `f64`, by the bits of that `f64`. The text
@@ -216,7 +241,6 @@ impl<'de, T: Tree> Visitor<'de> for TreeBuilder<'_, '_, T> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use nightjar_base::{JsonSize, MAX_JSON_VALUES};
     use serde_json::Value;
 
     fn parse_value(text: &str) -> Result<Value, &'static str> {

@@ -31,6 +31,8 @@ const OUTPUT_PER_INPUT_BYTE: usize = 64;
 const MAX_OUTPUT_BYTES: usize = 32 << 20;
 /// The bytes that each value converted to JSON counts toward the output limit, in addition to its text.
 const VALUE_OVERHEAD_BYTES: usize = 32;
+/// The memory of the B-tree node that each map allocates.
+const MAP_OVERHEAD_BYTES: usize = 512;
 /// A number whose shortest form is longer than this is not the result of `round`.
 const MAX_ROUNDED_BYTES: usize = 15;
 
@@ -120,6 +122,9 @@ pub struct EvaluationScope<'a> {
     variables: Arc<VariableValues>,
     used_fuel: u64,
     remaining_output_bytes: usize,
+    /// What the memory limit leaves for the variables, and for the encoded results.
+    remaining_variable_memory: usize,
+    remaining_result_memory: usize,
 }
 
 impl<'a> EvaluationScope<'a> {
@@ -128,7 +133,20 @@ impl<'a> EvaluationScope<'a> {
         let size = input.topic.len() + input.properties.len() + input.payload.len();
         let remaining_output_bytes =
             size.saturating_mul(OUTPUT_PER_INPUT_BYTE).min(MAX_OUTPUT_BYTES) + BASE_OUTPUT_BYTES;
-        Self { input, variables: Arc::default(), used_fuel: 0, remaining_output_bytes }
+        Self {
+            input,
+            variables: Arc::default(),
+            used_fuel: 0,
+            remaining_output_bytes,
+            remaining_variable_memory: usize::MAX,
+            remaining_result_memory: usize::MAX,
+        }
+    }
+
+    /// Limits the memory of the parsed message, and that of the encoded results, to `bytes` each.
+    #[must_use]
+    pub fn with_memory_limit(self, bytes: usize) -> Self {
+        Self { remaining_variable_memory: bytes, remaining_result_memory: bytes, ..self }
     }
 
     /// Sets the variable `item`.
@@ -140,6 +158,15 @@ impl<'a> EvaluationScope<'a> {
     pub fn evaluate(&mut self, expression: &Expression) -> Result<Value, EvaluationError> {
         for &index in &expression.traits.variable_indexes {
             if self.variables.values[index].is_none() {
+                let remaining = self.remaining_variable_memory;
+                let bytes = match VARIABLE_NAMES[index] {
+                    "payload" => payload::parsed_bytes(self.input.payload, remaining),
+                    "text" | "bytes" => self.input.payload.len(),
+                    "properties" => self.input.properties.len(),
+                    _ => 0,
+                };
+                self.remaining_variable_memory =
+                    remaining.checked_sub(bytes).ok_or_else(|| expression.memory_error())?;
                 let value = self.input.compute_variable(VARIABLE_NAMES[index], &self.variables.long_numbers);
                 let value = value.map_err(|why| expression.error(why))?;
                 Arc::make_mut(&mut self.variables).values[index] = Some(value);
@@ -213,7 +240,25 @@ impl<'a> EvaluationScope<'a> {
         let rest = self.remaining_output_bytes.checked_sub(bytes);
         self.remaining_output_bytes =
             rest.ok_or_else(|| expression.error("the result is too large for a message of this size"))?;
+        self.charge_memory(expression, bytes)
+    }
+
+    fn charge_memory(&mut self, expression: &Expression, bytes: usize) -> Result<(), EvaluationError> {
+        let rest = self.remaining_result_memory.checked_sub(bytes);
+        self.remaining_result_memory = rest.ok_or_else(|| expression.memory_error())?;
         Ok(())
+    }
+
+    /// Appends `text` as a JSON string. The text is already counted, but its escapes are not.
+    fn write_text(&mut self, expression: &Expression, text: &str, out: &mut Vec<u8>) -> Result<(), EvaluationError> {
+        let (start, remaining) = (out.len(), self.remaining_result_memory);
+        if text.len().saturating_mul(payload::MAX_ESCAPE_BYTES) > remaining
+            && payload::escaped_length(text.as_bytes()) - text.len() > remaining
+        {
+            return Err(expression.memory_error());
+        }
+        serde_json::to_writer(&mut *out, text).map_err(|error| expression.error(&error.to_string()))?;
+        self.charge_memory(expression, out.len() - start - text.len())
     }
 
     /// Counts a part of a result toward the output limit, and returns its items or keys. MiniJinja's fuel limit does not
@@ -236,6 +281,7 @@ impl<'a> EvaluationScope<'a> {
     pub fn convert_to_fields(&mut self, expression: &Expression, value: &Value) -> Result<Json, EvaluationError> {
         Ok(match (self.visit(expression, value)?, value.kind()) {
             (Some(keys), ValueKind::Map) => {
+                self.charge_memory(expression, MAP_OVERHEAD_BYTES)?;
                 let member = |key: Value| {
                     let member = self.convert_to_fields(expression, &value.get_item(&key).unwrap_or_default())?;
                     Ok((self.convert_to_name(expression, &key)?, member))
@@ -263,8 +309,11 @@ impl<'a> EvaluationScope<'a> {
             let written = match (value.kind(), self.copied_digits(expression, value)?) {
                 (ValueKind::Undefined, _) => return Err(self.missing_field_error(expression)),
                 (ValueKind::Bytes, _) => {
-                    serde_json::to_writer(out, &STANDARD.encode(value.as_bytes().unwrap_or_default()))
+                    let bytes = value.as_bytes().unwrap_or_default();
+                    self.charge_memory(expression, bytes.len() / 3)?;
+                    return self.write_text(expression, &STANDARD.encode(bytes), out);
                 }
+                (ValueKind::String, _) => return self.write_text(expression, value.as_str().unwrap_or_default(), out),
                 (_, Some(digits)) => {
                     out.extend_from_slice(digits.as_bytes());
                     return self.charge_output(expression, digits.len());
@@ -279,7 +328,7 @@ impl<'a> EvaluationScope<'a> {
             out.extend((index > 0).then_some(b','));
             if is_map {
                 let name = self.convert_to_name(expression, &item)?;
-                serde_json::to_writer(&mut *out, &name).map_err(|error| expression.error(&error.to_string()))?;
+                self.write_text(expression, &name, out)?;
                 out.push(b':');
                 item = value.get_item(&item).unwrap_or_default();
             }

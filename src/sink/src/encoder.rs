@@ -22,6 +22,17 @@ pub enum NotWritten {
     Expression(String),
     /// The format cannot represent the message.
     Format(&'static str),
+    /// The parsed or the encoded message exceeds the memory limit.
+    TooLarge(String),
+}
+
+impl NotWritten {
+    fn too_large(max_bytes: usize) -> Self {
+        Self::TooLarge(format!(
+            "the parsed or encoded message exceeds {max_bytes} bytes, an eighth of limits.memory_high_watermark: give \
+             the broker more memory, and replay the message"
+        ))
+    }
 }
 
 /// An encoding error before it is converted to a [`NotWritten`]. The conversion of a failed expression depends on the
@@ -85,13 +96,22 @@ impl Encoder {
         })
     }
 
-    pub(crate) fn encode(&self, record: &mut Record, selector: Option<&Selector>) -> Result<(), NotWritten> {
+    pub(crate) fn encode(
+        &self,
+        record: &mut Record,
+        selector: Option<&Selector>,
+        max_bytes: usize,
+    ) -> Result<(), NotWritten> {
         if selector.is_some() || self.has_mappings {
-            self.filter_and_map(record, selector)?;
+            self.filter_and_map(record, selector, max_bytes)?;
         }
+        let too_large = || NotWritten::too_large(max_bytes);
         match (self.kind, self.format, &record.encoded_body) {
-            (SinkKind::Http, SinkFormat::Json, None) => record.encoded_body = Some(json::encode_object(record)),
+            (SinkKind::Http, SinkFormat::Json, None) => {
+                record.encoded_body = Some(json::encode_object(record, max_bytes).ok_or_else(too_large)?);
+            }
             (SinkKind::Http, SinkFormat::Influx, None) => {
+                check_parsed_size(record, max_bytes)?;
                 let payload = influx::parse(record.message.payload()).map_err(NotWritten::Format)?;
                 let line = influx::encode_line(&self.influx_series(record), &payload, record.time_ns)
                     .map_err(NotWritten::Format)?;
@@ -103,12 +123,22 @@ impl Encoder {
             (SinkKind::Kafka, ..) => record.overhead_bytes = crate::kafka::overhead_bytes(record),
             (SinkKind::Http | SinkKind::Postgres, ..) => {}
         }
+        if record.size() > max_bytes {
+            (record.encoded_body, record.mapped_output) = (None, None);
+            return Err(too_large());
+        }
         Ok(())
     }
 
     #[inline(never)]
-    fn filter_and_map(&self, record: &mut Record, selector: Option<&Selector>) -> Result<(), NotWritten> {
-        self.try_filter_and_map(record, selector).map_err(|error| match error {
+    fn filter_and_map(
+        &self,
+        record: &mut Record,
+        selector: Option<&Selector>,
+        max_bytes: usize,
+    ) -> Result<(), NotWritten> {
+        self.try_filter_and_map(record, selector, max_bytes).map_err(|error| match error {
+            EncodeError::Expression(failure) if failure.exceeds_memory_limit => NotWritten::too_large(max_bytes),
             // An empty payload usually deletes a retained message, so its missing fields are not reported as an error.
             EncodeError::Expression(failure)
                 if failure.is_field_missing
@@ -121,24 +151,35 @@ impl Encoder {
         })
     }
 
-    fn try_filter_and_map(&self, record: &mut Record, selector: Option<&Selector>) -> Result<(), EncodeError> {
-        let mut scope = EvaluationScope::new(record.expression_input());
+    fn try_filter_and_map(
+        &self,
+        record: &mut Record,
+        selector: Option<&Selector>,
+        max_bytes: usize,
+    ) -> Result<(), EncodeError> {
+        let mut scope = EvaluationScope::new(record.expression_input()).with_memory_limit(max_bytes);
         if let Some(why) = selector.map_or(Ok(None), |selector| selector.rejection_reason(&mut scope))? {
             return Err(EncodeError::Other(NotWritten::Filtered(why)));
         }
         if !self.has_mappings {
             return Ok(());
         }
+        if self.format == SinkFormat::Influx && self.content_expression.is_none() && self.each_expression.is_none() {
+            check_parsed_size(record, max_bytes).map_err(EncodeError::Other)?;
+        }
         let mut mapped = self.apply_mappings(record, &mut scope)?;
+        drop(scope);
         let first = mapped.readings.first().ok_or(EncodeError::Other(NotWritten::NoValues))?;
         if matches!(self.kind, SinkKind::Http) {
             record.time_ns = first.time_ns;
             let bodies: Option<Vec<_>> = mapped.readings.drain(..).map(|reading| reading.body).collect();
-            record.encoded_body = bodies.map(|bodies| match bodies.concat() {
-                points if bodies.len() > 1 => {
-                    lines::make_timestamps_distinct(&String::from_utf8_lossy(&points)).into_bytes()
+            record.encoded_body = bodies.map(|bodies| match <[_; 1]>::try_from(bodies) {
+                Ok([body]) => body,
+                Err(points) => {
+                    let joined = points.concat();
+                    drop(points);
+                    lines::make_timestamps_distinct(&String::from_utf8_lossy(&joined)).into_bytes()
                 }
-                body => body,
             });
         }
         record.mapped_output = Some(Box::new(mapped));
@@ -246,6 +287,11 @@ impl Encoder {
         }
         Ok(line)
     }
+}
+
+fn check_parsed_size(record: &Record, max_bytes: usize) -> Result<(), NotWritten> {
+    let fits = payload::parsed_bytes(record.message.payload(), max_bytes) <= max_bytes;
+    if fits { Ok(()) } else { Err(NotWritten::too_large(max_bytes)) }
 }
 
 /// Evaluates the `tags` expression. A missing tag is an error, because the points of different devices could otherwise

@@ -179,13 +179,19 @@ impl Sink {
         &self.settings
     }
 
-    /// Filters, maps and encodes a record. This must precede [`Writer::write`].
+    /// Filters, maps and encodes a record. This must precede [`Writer::write`]. `max_bytes` limits the memory of the
+    /// parsed payload, and that of the encoded record.
     ///
     /// # Errors
     /// When the message must not be written.
-    pub fn prepare(&self, record: &mut Record, selector: Option<&Selector>) -> Result<(), NotWritten> {
+    pub fn prepare(
+        &self,
+        record: &mut Record,
+        selector: Option<&Selector>,
+        max_bytes: usize,
+    ) -> Result<(), NotWritten> {
         let invalid = |(setting, problem): &SettingError| NotWritten::Expression(format!("{setting}: {problem}"));
-        self.encoder.as_ref().map_err(invalid)?.encode(record, selector)
+        self.encoder.as_ref().map_err(invalid)?.encode(record, selector, max_bytes)
     }
 
     /// Connects, and reads the files with secrets again. `broker` distinguishes the brokers that share a database. The

@@ -7,6 +7,9 @@ use nightjar_platform::clock::Clock;
 use nightjar_transport::DialTls;
 use std::borrow::Cow;
 
+/// Limits a preview, whose text is copied and escaped on its way to the operator.
+const MAX_SHOWN_BYTES: usize = 1 << 20;
+
 impl Sink {
     /// The request, rows or Kafka records for a [prepared](Self::prepare) record, as text without credentials.
     ///
@@ -18,7 +21,9 @@ impl Sink {
             SinkKind::Kafka => kafka::preview(record, self.settings.kafka_timestamp, now),
             SinkKind::Http => self.new_http_endpoint()?.preview(record, now),
         };
-        Ok(self.bridge.substitutions.mask(&text))
+        let masked = self.bridge.substitutions.mask(&text);
+        // A message can have thousands of rows or records.
+        Ok(if record.readings().len() > 1 { readable(masked.as_bytes()).into_owned() } else { masked })
     }
 
     /// Connects, and writes the record if there is one. Returns `true` if the server has accepted the credentials.
@@ -49,8 +54,12 @@ impl Sink {
     }
 }
 
-/// Formats UTF-8 text unchanged, and binary data in hexadecimal.
+/// Formats UTF-8 text unchanged, and binary data in hexadecimal. Omits what exceeds 1 MiB.
 #[must_use]
 pub fn readable(bytes: &[u8]) -> Cow<'_, str> {
-    str::from_utf8(bytes).map_or_else(|_| format!("(binary) {}", hex(bytes)).into(), Cow::Borrowed)
+    let text = str::from_utf8(bytes);
+    let length = text.map_or(bytes.len().min(MAX_SHOWN_BYTES), |text| text.floor_char_boundary(MAX_SHOWN_BYTES));
+    let shown =
+        text.map_or_else(|_| format!("(binary) {}", hex(&bytes[..length])).into(), |text| text[..length].into());
+    if length == bytes.len() { shown } else { format!("{shown}… ({} more bytes)", bytes.len() - length).into() }
 }

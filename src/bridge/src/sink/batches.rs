@@ -6,6 +6,7 @@
 //! Some rejections do not show whether the message or the endpoint is at fault. Such a message is *held*: it stays in
 //! the queue while later messages are tried, and becomes a dead letter once the endpoint accepts one of them.
 
+use crate::sink::memory::Reservation;
 use nightjar_base::fnv1a;
 use nightjar_broker::{Reason, StoredEntry};
 use nightjar_sink::{Record, Rejection};
@@ -13,6 +14,8 @@ use std::collections::{BTreeMap, HashSet, VecDeque};
 
 /// How many bytes of messages may be buffered in addition to two full batches.
 const EXTRA_BUFFER_BYTES: usize = 4 << 20;
+/// How far one read may exceed the buffer. It fits a page of the queue, unless expressions have enlarged its messages.
+const MAX_EXCESS_BYTES: usize = 8 << 20;
 
 /// A message that was read from this broker, and that the sink has not committed yet.
 #[derive(Debug)]
@@ -30,6 +33,7 @@ pub(super) struct PendingMessage {
     pub(super) has_failed_alone: bool,
     /// The sink has rejected this message for its size.
     pub(super) is_too_large: bool,
+    pub(super) reservation: Reservation,
 }
 
 impl PendingMessage {
@@ -41,7 +45,7 @@ impl PendingMessage {
         DeadLetter { reason: if self.is_too_large { Reason::TooLarge } else { Reason::Rejected }, item: self, why }
     }
 
-    fn memory_bytes(&self) -> usize {
+    pub(super) fn memory_bytes(&self) -> usize {
         size_of::<Self>() + self.record.message.size() + self.record.size()
     }
 }
@@ -95,6 +99,11 @@ impl Batches {
 
     pub(super) fn has_buffer_room(&self) -> bool {
         self.memory_bytes < 2 * self.max_bytes + EXTRA_BUFFER_BYTES
+    }
+
+    /// Whether the rest of a page that was read must stay in the queue.
+    pub(super) fn is_overfull(&self) -> bool {
+        self.memory_bytes >= 2 * self.max_bytes + EXTRA_BUFFER_BYTES + MAX_EXCESS_BYTES
     }
 
     /// Whether further messages could not enlarge the next batch of any lane.
@@ -349,6 +358,7 @@ mod tests {
                     is_last_attempt: false,
                     has_failed_alone: false,
                     is_too_large: false,
+                    reservation: Reservation::default(),
                 },
                 Ok(()),
             );

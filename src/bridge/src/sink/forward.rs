@@ -6,6 +6,7 @@ use crate::queue::Queue;
 use crate::sink::SinkRemote;
 use crate::sink::batches::{Batches, DeadLetter, PendingMessage};
 use crate::sink::failures::{SUFFICIENT_EVIDENCE, evidence_against_message};
+use crate::sink::memory::{Turn, max_message_bytes};
 use crate::sink::reader::Reader;
 use crate::status::BridgeState;
 use crate::task::CommandReceiver;
@@ -57,6 +58,7 @@ pub(super) struct Forwarder<'a> {
     writes_in_flight: FuturesUnordered<LocalBoxFuture<'static, WriteOutcome>>,
     batches: Batches,
     reader: Reader,
+    turn: Turn,
     rate_limits: Rates,
     /// The rate limit allows the next write at this time.
     next_write_at: Tick,
@@ -96,6 +98,7 @@ impl<'a> Forwarder<'a> {
             writes_in_flight: FuturesUnordered::new(),
             batches,
             reader,
+            turn: Turn::default(),
             rate_limits: Rates::with_burst(limit, RATE_TO_BURST_DIVISOR),
             next_write_at: now,
             connected_at: None,
@@ -108,6 +111,7 @@ impl<'a> Forwarder<'a> {
     /// Forwards messages until there is an error or a command, or the bridge has no reason to stay connected.
     pub(super) async fn run(mut self, commands: CommandReceiver) -> ConnectionOutcome {
         let error = self.forward_messages(commands).await.err();
+        self.turn = Turn::default();
         let finish = async {
             while let Some(written) = self.writes_in_flight.next().await {
                 // Errors of the remaining writes are ignored, because the first error is the one to report.
@@ -180,6 +184,7 @@ impl<'a> Forwarder<'a> {
                     return Ok(());
                 },
                 () = task::sleep_until(now, self.next_write_at), if now < self.next_write_at => {}
+                () = self.turn.wait(), if self.turn.is_waiting() => {}
                 () = self.reader.wait_until_ready(), if has_buffer_room => {
                     // A long backlog is always readable, and must not starve the tasks of the sink's connections.
                     task::yield_now().await;
@@ -191,7 +196,11 @@ impl<'a> Forwarder<'a> {
     /// How many more messages may be read from the queue and buffered for the sink.
     fn free_message_slots(&self) -> usize {
         let window = usize::from(self.queue.config.bridge.max_inflight);
-        if self.batches.has_buffer_room() { window.saturating_sub(self.batches.len()) } else { 0 }
+        if self.batches.has_buffer_room() && !self.turn.is_waiting() {
+            window.saturating_sub(self.batches.len())
+        } else {
+            0
+        }
     }
 
     async fn read_into_batches(&mut self) -> Result<(), String> {
@@ -200,14 +209,19 @@ impl<'a> Forwarder<'a> {
             return Ok(());
         }
         let (mut filtered, mut without_values) = (Vec::new(), Vec::new());
-        let (items, history) = (self.reader.read(self.queue, room).await?, self.queue.status.filter_history());
-        let (selector, session, wall) =
-            (self.queue.config.selector.as_deref(), self.reader.session(), self.queue.node.clock.now());
-        for mut item in items {
-            let prepared = self.remote.sink.prepare(&mut item.record, selector);
+        let (node, session) = (&self.queue.node, self.reader.session());
+        let (selector, max_bytes) = (self.queue.config.selector.as_deref(), max_message_bytes(node));
+        // An edit can replace the history while the queue is read.
+        let mut history_and_time = None;
+        let add = |mut item: PendingMessage| {
+            let (history, wall) =
+                history_and_time.get_or_insert_with(|| (self.queue.status.filter_history(), node.clock.now()));
+            let (prepared, wall) = (self.remote.sink.prepare(&mut item.record, selector, max_bytes), *wall);
+            let bytes = item.memory_bytes() + item.record.message.size();
+            item.reservation.shrink_to(node, bytes);
             if let Err(NotWritten::Filtered(_)) = prepared {
                 let message = &item.record.message;
-                history.record_rejected(selector, (Direction::Out, message.topic(), message, wall), self.now());
+                history.record_rejected(selector, (Direction::Out, message.topic(), message, wall), node.clock.tick());
             } else {
                 history.record_accepted(Direction::Out);
             }
@@ -216,6 +230,7 @@ impl<'a> Forwarder<'a> {
                 Ok(()) => self.batches.push(item, Ok(())),
                 Err(NotWritten::Format(why)) => self.batches.push(item, Err((Reason::Rejected, why.to_owned()))),
                 Err(NotWritten::Expression(why)) => self.batches.push(item, Err((Reason::Expression, why))),
+                Err(NotWritten::TooLarge(why)) => self.batches.push(item, Err((Reason::TooLarge, why))),
                 Err(NotWritten::NoValues) => without_values.extend(item.sequence()),
                 Err(NotWritten::Filtered(_)) if item.entry.as_ref().is_some_and(is_protected) => {
                     self.batches.push(item, Err((Reason::Expression, FILTER_CHANGED.to_owned())));
@@ -225,14 +240,16 @@ impl<'a> Forwarder<'a> {
                     filtered.extend(item.sequence());
                 }
             }
-        }
+            !self.batches.is_overfull()
+        };
+        self.reader.read(self.queue, room, &mut self.turn, add).await?;
         self.reader.discard(Reason::Filtered, filtered);
         self.reader.discard(Reason::NoValues, without_values);
         Ok(())
     }
 
     async fn store_dead_letters(&mut self) -> Result<(), String> {
-        let mut letters = Vec::new();
+        let (mut letters, mut reservations) = (Vec::new(), Vec::new());
         while let Some(DeadLetter { item, why, reason }) = self.batches.take_dead_letter() {
             self.queue.announce_dead_letter(reason, &why, Some(&item.record.message)).await?;
             let counts = self.queue.status.counts();
@@ -241,6 +258,8 @@ impl<'a> Forwarder<'a> {
             if item.is_last_attempt {
                 self.failure_search_until = self.now().plus_millis(FAILURE_SEARCH_MS);
             }
+            // Storing a dead letter copies it, so its memory stays reserved until then.
+            reservations.push(item.reservation);
             letters.extend(item.entry.map(|entry| (entry, reason, why)));
         }
         if letters.is_empty() {
@@ -477,7 +496,11 @@ impl<'a> Forwarder<'a> {
             return Ok(false);
         };
         let is_probe = writer.is_ordered();
-        if self.remote.sink.prepare(&mut item.record, self.queue.config.selector.as_deref()).is_err()
+        if self
+            .remote
+            .sink
+            .prepare(&mut item.record, self.queue.config.selector.as_deref(), max_message_bytes(&self.queue.node))
+            .is_err()
             || write_batch(writer, &[item], is_probe).await.is_err()
         {
             return Ok(false);

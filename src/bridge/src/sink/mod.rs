@@ -6,14 +6,17 @@
 //! | `batches` | Forms batches, and isolates rejected messages, without I/O |
 //! | `batch_limit` | Shrinks batches after failures, and grows them again |
 //! | `failures` | Decides when repeated errors may be the fault of one message |
+//! | `memory` | Bounds the memory for large messages, across all sinks |
 //! | `forward` | The event loop of one connection |
 
 mod batch_limit;
 mod batches;
 mod failures;
 mod forward;
+mod memory;
 mod reader;
 
+pub(crate) use memory::{LargeMessagePool, max_message_bytes};
 pub(crate) use reader::{find_stamp, sample_record};
 
 use crate::destination::{ConnectionOutcome, RetryHint};

@@ -2,6 +2,7 @@
 
 use crate::queue::Queue;
 use crate::sink::batches::PendingMessage;
+use crate::sink::memory::{Reservation, Turn};
 use crate::sink::stable_broker_id;
 use nightjar_base::SessionId;
 use nightjar_broker::{Consumer, ORIGINAL_EXPIRY_PROPERTY, Reason, STAMP_PROPERTY, Start, StoredEntry};
@@ -14,6 +15,8 @@ use std::time::Duration;
 
 /// Timeout for disconnecting from the bridge's session at this broker.
 const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Messages that have bypassed the queue cannot be put back, so they are taken a few at a time.
+const UNQUEUED_PER_STEP: usize = 32;
 
 /// Reads and acknowledges the messages in a sink's session at this broker.
 pub(super) struct Reader {
@@ -42,12 +45,16 @@ impl Reader {
         self.consumer.ready().await;
     }
 
-    /// Returns up to `limit` queued messages, plus as many QoS 0 messages that have bypassed the queue. Does not wait
-    /// for new messages.
-    pub(super) async fn read(&mut self, queue: &Queue, limit: usize) -> Result<Vec<PendingMessage>, String> {
-        let mut items = Vec::new();
-        let mut skipped = Vec::new();
-        let mut unmatched = Vec::new();
+    /// Passes up to `limit` queued messages to `add`, plus as many QoS 0 messages that have bypassed the queue. Stops
+    /// early when `add` returns false, or at a message that must wait for its `turn`. Does not wait for new messages.
+    pub(super) async fn read(
+        &mut self,
+        queue: &Queue,
+        limit: usize,
+        turn: &mut Turn,
+        mut add: impl FnMut(PendingMessage) -> bool,
+    ) -> Result<(), String> {
+        let (mut skipped, mut unmatched, mut has_room) = (Vec::new(), Vec::new(), true);
         for entry in self.consumer.read(limit).await? {
             let origin = entry_origin(self.queue_id, &entry);
             // Skip the copies of retained messages that were queued while this was an MQTT bridge, because the sink may
@@ -55,12 +62,18 @@ impl Reader {
             if entry.identifiers.is_some() || self.stored_progress.as_ref().is_some_and(|stored| stored.covers(&origin))
             {
                 skipped.push(entry.sequence);
-            } else if let Some(item) = pending_message(queue, &entry.message, Some(&entry), origin) {
-                items.push(item);
-            } else {
-                unmatched.push((entry, Reason::Unmatched, String::new()));
+                continue;
+            }
+            let Some(reservation) = has_room.then(|| turn.reserve(&queue.node, entry.message.size())).flatten() else {
+                self.consumer.rewind(entry.sequence);
+                break;
+            };
+            match pending_message(queue, &entry.message, Some(&entry), origin) {
+                Some(item) => has_room = add(PendingMessage { reservation, ..item }),
+                None => unmatched.push((entry, Reason::Unmatched, String::new())),
             }
         }
+        turn.release_unused();
         self.consumer.acknowledge(skipped);
         if !unmatched.is_empty() {
             queue
@@ -71,14 +84,21 @@ impl Reader {
                 .await
                 .map_err(|error| error.to_string())?;
         }
-        for (message, retain) in self.consumer.read_unqueued(limit) {
-            let mut origin = Origin::new(self.queue_id, None, find_stamp(message.properties()));
-            origin.nonce = entropy::u64();
-            let mut received = Message::new(message.topic(), message.properties(), message.payload());
-            received.retain = retain;
-            items.extend(pending_message(queue, &received, None, origin));
+        for first in (0..limit).step_by(UNQUEUED_PER_STEP) {
+            let messages = self.consumer.read_unqueued(UNQUEUED_PER_STEP.min(limit - first));
+            let is_last_step = messages.len() < UNQUEUED_PER_STEP;
+            for (message, retain) in messages {
+                let mut origin = Origin::new(self.queue_id, None, find_stamp(message.properties()));
+                origin.nonce = entropy::u64();
+                let mut received = Message::new(message.topic(), message.properties(), message.payload());
+                received.retain = retain;
+                has_room &= pending_message(queue, &received, None, origin).is_none_or(&mut add);
+            }
+            if is_last_step || !has_room {
+                break;
+            }
         }
-        Ok(items)
+        Ok(())
     }
 
     pub(super) fn session(&self) -> SessionId {
@@ -146,6 +166,7 @@ fn pending_message(
         is_last_attempt: false,
         has_failed_alone: false,
         is_too_large: false,
+        reservation: Reservation::default(),
     })
 }
 

@@ -131,6 +131,11 @@ impl Consumer {
         self.first_unread_sequence
     }
 
+    /// Makes the next read begin at a message that was read, but that the consumer has no room for.
+    pub fn rewind(&mut self, sequence: u64) {
+        self.first_unread_sequence = self.first_unread_sequence.min(sequence);
+    }
+
     fn has_unread(&self) -> bool {
         self.broker
             .store

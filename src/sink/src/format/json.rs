@@ -3,6 +3,7 @@
 use crate::Record;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use nightjar_expression::payload::{MAX_ESCAPE_BYTES, escaped_length};
 use nightjar_mqtt::property::{Forwarded, forwarded_in};
 use serde::Serialize;
 use serde::de::IgnoredAny;
@@ -17,24 +18,43 @@ const MAX_INTEGER_DIGITS: i64 = 131_072;
 const MAX_FRACTION_DIGITS: i64 = 16_383;
 
 /// Encodes one message as a JSON object. A JSON payload is embedded verbatim, so that its numbers keep their precision.
-/// Everything is written to one buffer, because escaping can make a text six times as large.
-pub(crate) fn encode_object(record: &Record) -> Vec<u8> {
-    let payload = record.message.payload();
+/// Everything is written to one buffer, because escaping can make a text six times as large. Returns `None`, without
+/// allocating that buffer, if the payload and the properties would exceed `max_bytes`.
+pub(crate) fn encode_object(record: &Record, max_bytes: usize) -> Option<Vec<u8>> {
+    let (payload, properties) = (record.message.payload(), record.message.properties());
+    let (json, text) = (as_portable_json(payload, MAX_EMBEDDED_DEPTH), str::from_utf8(payload));
+    let base64_length = payload.len().div_ceil(3) * 4;
+    if (payload.len() + properties.len()).saturating_mul(MAX_ESCAPE_BYTES) > max_bytes {
+        let length = match (json, text) {
+            (Some(json), _) => json.len(),
+            (None, Ok(_)) => escaped_length(payload),
+            (None, Err(_)) => base64_length,
+        };
+        if length + escaped_length(properties) > max_bytes {
+            return None;
+        }
+    }
     let mut out = format!("{{\"id\":\"{}\",\"time\":\"{}\"", record.id(), record.rfc3339_time()).into_bytes();
-    out.reserve(record.topic.len() + payload.len() + 64);
+    out.reserve(record.topic.len() + if text.is_ok() { payload.len() } else { base64_length } + 64);
     append_json(&mut out, ",\"topic\":", &record.topic);
     append_json(&mut out, ",\"retain\":", &record.message.retain);
-    match (as_portable_json(payload, MAX_EMBEDDED_DEPTH), str::from_utf8(payload)) {
+    match (json, text) {
         (Some(text), _) => {
             out.extend_from_slice(b",\"encoding\":\"json\",\"payload\":");
             out.extend_from_slice(text.trim().as_bytes());
         }
         (None, Ok(text)) => append_json(&mut out, ",\"encoding\":\"text\",\"payload\":", &text),
-        (None, Err(_)) => append_json(&mut out, ",\"encoding\":\"base64\",\"payload\":", &STANDARD.encode(payload)),
+        (None, Err(_)) => {
+            out.extend_from_slice(b",\"encoding\":\"base64\",\"payload\":\"");
+            let start = out.len();
+            out.resize(start + base64_length, 0);
+            STANDARD.encode_slice(payload, &mut out[start..]).expect("the buffer has the length of the encoding");
+            out.push(b'"');
+        }
     }
-    append_properties(&mut out, record.message.properties());
+    append_properties(&mut out, properties);
     out.push(b'}');
-    out
+    Some(out)
 }
 
 fn append_json(out: &mut Vec<u8>, prefix: &str, value: &impl Serialize) {
@@ -158,7 +178,8 @@ mod tests {
             (b"", "text", json!("")),
             (b"\0\xff", "base64", json!("AP8=")),
         ] {
-            let found: Value = serde_json::from_slice(&encode_object(&sample_record("a\"\n", payload))).expect("JSON");
+            let encoded = encode_object(&sample_record("a\"\n", payload), usize::MAX).expect("no limit");
+            let found: Value = serde_json::from_slice(&encoded).expect("JSON");
             assert_eq!((&found["encoding"], &found["payload"]), (&json!(encoding), &expected));
             assert_eq!(found["topic"], "a\"\n");
         }

@@ -109,11 +109,15 @@ impl Endpoint {
     }
 
     pub(super) fn encode_body(&self, batch: &[&Record]) -> Vec<u8> {
-        let parts: Vec<&[u8]> = batch.iter().map(|record| record.body()).collect();
-        match self.format {
-            SinkFormat::Json if self.is_batched => [&b"["[..], &parts.join(&b","[..]), b"]"].concat(),
-            _ => parts.concat(),
+        let is_array = self.format == SinkFormat::Json && self.is_batched;
+        let mut body = Vec::with_capacity(batch.iter().map(|record| record.body().len() + 1).sum::<usize>() + 2);
+        body.extend(is_array.then_some(b'['));
+        for (index, record) in batch.iter().enumerate() {
+            body.extend((is_array && index > 0).then_some(b','));
+            body.extend_from_slice(record.body());
         }
+        body.extend(is_array.then_some(b']'));
+        body
     }
 
     /// The request for a record as text, without credentials.

@@ -154,10 +154,14 @@ async fn copy_rows(mut sink: Pin<Box<CopyInSink<Bytes>>>, rows: impl Iterator<It
         for value in row_values(&row, &encode_time(&row)) {
             // MQTT limits a packet to 256 MiB, so the length fits.
             data.put_i32(value.0.map_or(-1, |[prefix, bytes]| (prefix.len() + bytes.len()) as i32));
-            value.write_to(&mut data);
-        }
-        if data.len() >= COPY_CHUNK_BYTES {
-            sink.send(std::mem::replace(&mut data, BytesMut::with_capacity(2 * COPY_CHUNK_BYTES)).freeze()).await?;
+            // The library copies what it sends, so a large value is sent in pieces too.
+            for piece in value.0.iter().flatten().flat_map(|part| part.chunks(COPY_CHUNK_BYTES)) {
+                data.put_slice(piece);
+                if data.len() >= COPY_CHUNK_BYTES {
+                    let full = std::mem::replace(&mut data, BytesMut::with_capacity(2 * COPY_CHUNK_BYTES));
+                    sink.send(full.freeze()).await?;
+                }
+            }
         }
     }
     data.put_i16(-1);
@@ -180,15 +184,9 @@ fn row_values<'a>(row: &'a Row<'_>, time: &'a [u8]) -> [BinaryValue<'a>; 4] {
 #[derive(Debug)]
 struct BinaryValue<'a>(Option<[&'a [u8]; 2]>);
 
-impl BinaryValue<'_> {
-    fn write_to(&self, out: &mut BytesMut) {
-        self.0.iter().flatten().for_each(|part| out.put_slice(part));
-    }
-}
-
 impl ToSql for BinaryValue<'_> {
     fn to_sql(&self, _: &Type, out: &mut BytesMut) -> Result<IsNull, Box<dyn std::error::Error + Sync + Send>> {
-        self.write_to(out);
+        self.0.iter().flatten().for_each(|part| out.put_slice(part));
         Ok(if self.0.is_some() { IsNull::No } else { IsNull::Yes })
     }
 

@@ -63,7 +63,7 @@ pub(super) async fn representable_rows<'a>(client: &Client, batch: &'a [&'a Reco
 pub(crate) fn preview(record: &Record) -> String {
     let format_row = |Row { time_ns, topic, payload, json }| {
         let (time, json) = (Wall(time_ns / 1_000_000).to_date_time(), json.as_deref().unwrap_or("NULL"));
-        format!("time: {time}\ntopic: {topic}\npayload: {}\njson: {json}", readable(payload))
+        format!("time: {time}\ntopic: {topic}\npayload: {}\njson: {}", readable(payload), readable(json.as_bytes()))
     };
     let batch = [record];
     batch_rows(&batch).map(format_row).collect::<Vec<_>>().join("\n\n")

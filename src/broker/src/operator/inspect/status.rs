@@ -226,6 +226,12 @@ impl OperatorHandle {
         self.broker.drain.is_stopping()
     }
 
+    /// The value of `limits.memory_high_watermark` that is in effect, in bytes.
+    #[must_use]
+    pub fn memory_watermark(&self) -> u64 {
+        self.broker.limits.load().memory_watermark
+    }
+
     /// The ID of this broker or its cluster, in hexadecimal.
     #[must_use]
     pub fn broker_id_hex(&self) -> String {
