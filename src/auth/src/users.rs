@@ -24,7 +24,7 @@ pub fn check_hashes(commands: &mut [Command], notes: &mut FileNotes) {
         let error = details.password.as_ref().and_then(|PasswordHash(text)| StoredHash::parse(text).err());
         if let Some(why) = error {
             details.password = None;
-            notes.notes.push(format!("user {name:?} cannot log in until a new password is set: {why}"));
+            notes.add_bounded(format!("user {name:?} cannot log in until a new password is set: {why}"));
         }
     }
 }

@@ -19,16 +19,34 @@ const RESERVED_TOPIC_FILTERS: [&str; 3] = ["$SYS/#", "$CONTROL/#", "$share/#"];
 
 /// The maximum number of notes that are kept about a file, to bound memory. Further notes are only counted.
 const MAX_NOTES_PER_FILE: usize = 10_000;
+/// A longer note loses its middle.
+const MAX_NOTE_BYTES: usize = 1_000;
 
 /// Notes about an imported or exported file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FileNotes {
     /// One line for each item that was skipped or has a different meaning.
     pub notes: Vec<String>,
+    omitted_count: usize,
 }
 
 impl FileNotes {
     pub(crate) fn add(&mut self, note: String) {
+        self.notes.push(note);
+    }
+
+    /// Adds a note about an imported file. The number and the length of these notes are limited, because an entry of
+    /// two bytes can cause one, and a note can repeat a long name.
+    pub fn add_bounded(&mut self, mut note: String) {
+        if note.len() > MAX_NOTE_BYTES {
+            let (head, tail) = (MAX_NOTE_BYTES / 2, note.len() - MAX_NOTE_BYTES / 2);
+            note = format!("{}…{}", &note[..note.floor_char_boundary(head)], &note[note.ceil_char_boundary(tail)..]);
+        }
+        if self.notes.len() >= MAX_NOTES_PER_FILE {
+            self.omitted_count += 1;
+            self.notes.truncate(MAX_NOTES_PER_FILE);
+            note = format!("{} further notes are omitted", self.omitted_count);
+        }
         self.notes.push(note);
     }
 }
@@ -65,9 +83,6 @@ pub fn read_file(text: &str) -> Result<(Vec<Command>, FileNotes), String> {
     let allowed = |name| Some(defaults.and_then(|fields| fields.flag(name)).unwrap_or(false));
     commands.push(Command::SetDefaults(DefaultAccess::default().named_flags().map(|(name, _)| allowed(name))));
     commands.push(Command::Switch(true));
-    if reader.omitted_note_count > 0 {
-        reader.notes.add(format!("{} further notes are omitted", reader.omitted_note_count));
-    }
     Ok((commands, reader.notes))
 }
 
@@ -78,7 +93,6 @@ struct SecurityFileReader {
     /// The names of all users in the file, collected in advance.
     listed_users: BTreeSet<Arc<str>>,
     notes: FileNotes,
-    omitted_note_count: usize,
     imported_role_names: BTreeSet<Arc<str>>,
     imported_group_names: BTreeSet<Arc<str>>,
     imported_user_names: BTreeSet<Arc<str>>,
@@ -113,7 +127,7 @@ impl SecurityFileReader {
     }
 
     fn add_note(&mut self, note: String) {
-        if self.notes.notes.len() < MAX_NOTES_PER_FILE { self.notes.add(note) } else { self.omitted_note_count += 1 }
+        self.notes.add_bounded(note);
     }
 
     /// Calls `read` for each entry of a list that has a valid, unique name in `field`. Returns the names.

@@ -9,7 +9,7 @@ mod log_file;
 mod log_throttle;
 mod writer;
 
-pub use crate::csv::csv_line;
+pub use crate::csv::{csv_line, write_csv_line};
 pub use crate::log_throttle::LogThrottle;
 pub use escape::{escape, escape_whole, one_line_excerpt, percent_encode, plain};
 pub use writer::{flush, written};

@@ -3,17 +3,18 @@
 use crate::api::dead_letters::{decode_cursor, encode_cursor};
 use crate::api::topic_history::last_sparkplug_birth;
 use crate::http::response::{ApiError, ApiResult, Json, Name, PageQuery, Query};
+use crate::http::streamed;
 use crate::model::columns::Fields;
 use crate::model::numbers::numeric_fields;
 use crate::model::sparkplug::{self, Birth};
 use crate::state::AdminState;
-use axum::body::Body;
+use axum::body::{Body, Bytes};
 use axum::extract::State;
 use axum::http::{HeaderName, header};
 use axum::response::{AppendHeaders, IntoResponse as _, Response};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use futures_util::{StreamExt as _, stream};
+use futures_util::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
 use nightjar_base::{EXPECTED_TIME, Wall, parse_time};
 use nightjar_broker::inspect::Time;
 use nightjar_broker::{QueryScan, STAMP_PROPERTY, Scan, StoredEntry};
@@ -22,6 +23,7 @@ use nightjar_mqtt::topic;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
+use std::io::{self, Write};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -202,47 +204,60 @@ fn next_cursor(query: &QueryScan) -> Option<String> {
     (!query.scan.is_finished()).then(|| encode_cursor(query)).flatten()
 }
 
+/// Messages, and their size in total.
+type SizedPage = (Vec<StreamMessage>, usize);
+
 /// Reads the next page of a scan, which is short or empty if the time limit ends first.
-async fn read_page(
-    state: &AdminState,
-    scan: &mut Scan,
-    fields: &Fields,
-    limit: usize,
-) -> Result<Vec<StreamMessage>, ApiError> {
+async fn read_page(state: &AdminState, scan: &mut Scan, fields: &Fields, limit: usize) -> Result<SizedPage, ApiError> {
     let (began, mut items, mut bytes) = (state.handle.tick(), Vec::new(), 0);
     while !scan.is_finished() && state.handle.tick().since(began) < TIME_LIMIT_MS {
         for entry in state.handle.history().scan_page(scan).await? {
             if items.len() == limit || bytes >= MAX_PAGE_PAYLOAD_BYTES {
                 scan.resume_at(entry.sequence);
-                return Ok(items);
+                return Ok((items, bytes));
             }
             bytes += entry.message.size();
             let message = StreamMessage::new(&entry);
             items.push(StreamMessage { fields: fields.select(message.payload.as_deref()), ..message });
         }
     }
-    Ok(items)
+    Ok((items, bytes))
 }
 
-fn format_lines(format: Format, fields: &Fields, items: &[StreamMessage]) -> String {
-    let line = |item| if format == Format::Csv { fields.csv_row(&json!(item)) } else { format!("{}\n", json!(item)) };
-    items.iter().map(line).collect()
+fn write_lines(out: &mut dyn Write, format: Format, fields: &Fields, items: Vec<StreamMessage>) -> io::Result<()> {
+    items.into_iter().map(|item| json!(item)).try_for_each(|item| match format {
+        Format::Csv => fields.write_csv_row(&mut *out, &item),
+        Format::Json | Format::Jsonl => writeln!(out, "{item}"),
+    })
 }
 
-/// A body with `first` and the lines of all further pages. An error aborts the response, so that the caller cannot
-/// mistake a part for the whole.
-fn body_with_all_pages(state: Arc<AdminState>, scan: Scan, format: Format, fields: Fields, first: String) -> Body {
-    let rest = stream::try_unfold((state, scan, fields), move |(state, mut scan, fields)| async move {
+fn page_lines(format: Format, fields: Fields, (items, bytes): SizedPage) -> BoxStream<'static, io::Result<Bytes>> {
+    if bytes > streamed::MAX_BUFFERED_BYTES {
+        return streamed::chunks(move |out| write_lines(out, format, &fields, items));
+    }
+    let mut lines = Vec::new();
+    stream::iter([write_lines(&mut lines, format, &fields, items).map(|()| lines.into())]).boxed()
+}
+
+/// The lines of all further pages. An error aborts the response, so that the caller cannot mistake a part for the whole.
+fn further_lines(
+    state: Arc<AdminState>,
+    scan: Scan,
+    format: Format,
+    fields: Fields,
+) -> BoxStream<'static, io::Result<Bytes>> {
+    let pages = stream::try_unfold((state, scan, fields), move |(state, mut scan, fields)| async move {
         if scan.skipped > 0 {
-            return Err("the stream has trimmed messages before they were read".to_owned());
+            return Err(io::Error::other("the stream has trimmed messages before they were read"));
         }
         if scan.is_finished() {
             return Ok(None);
         }
-        let items = read_page(&state, &mut scan, &fields, usize::MAX).await.map_err(|error| error.text().to_owned())?;
-        Ok(Some((format_lines(format, &fields, &items), (state, scan, fields))))
+        let page = read_page(&state, &mut scan, &fields, usize::MAX).await;
+        let page = page.map_err(|error| io::Error::other(error.text().to_owned()))?;
+        Ok(Some((page_lines(format, fields.clone(), page), (state, scan, fields))))
     });
-    Body::from_stream(stream::iter([Ok(first)]).chain(rest))
+    pages.try_flatten().boxed()
 }
 
 /// Returns a page of a stream's messages.
@@ -265,19 +280,26 @@ pub(crate) async fn list_messages(
             progress
         }
     };
-    let items = read_page(&state, &mut progress.scan, &fields, page.limit()).await?;
+    let (items, bytes) = read_page(&state, &mut progress.scan, &fields, page.limit()).await?;
     let (next, completeness) = (next_cursor(&progress).filter(|_| !query.all), Completeness::of(&progress));
     let (kind, heading) = match query.format {
         Format::Json => {
             let (stream, skipped) = (progress.scan.stream, progress.scan.skipped);
-            return Ok(Json(StreamMessages { stream, items, next, skipped, completeness }).into_response());
+            return Ok(streamed::json_page(StreamMessages { stream, items, next, skipped, completeness }, bytes));
         }
         Format::Jsonl => ("application/jsonl", None),
         Format::Csv => ("text/csv; charset=utf-8", page.cursor.is_none().then(|| fields.csv_heading())),
     };
-    let text = heading.unwrap_or_default() + &format_lines(query.format, &fields, &items);
-    let body =
-        if query.all { body_with_all_pages(state, progress.scan, query.format, fields, text) } else { text.into() };
+    let body = if query.all || bytes > streamed::MAX_BUFFERED_BYTES {
+        let heading = stream::iter(heading.map(|heading| Ok(heading.into())));
+        let rest = query.all.then(|| further_lines(state, progress.scan, query.format, fields.clone()));
+        let first = page_lines(query.format, fields, (items, bytes));
+        Body::from_stream(heading.chain(first).chain(stream::iter(rest).flatten()))
+    } else {
+        let mut text = heading.unwrap_or_default().into_bytes();
+        write_lines(&mut text, query.format, &fields, items).map_err(|error| ApiError::internal(&error))?;
+        text.into()
+    };
     let incomplete = completeness.is_incomplete.then(|| (INCOMPLETE_HEADER, "true".to_owned()));
     let headers = next.map(|next| (NEXT_CURSOR_HEADER, next)).into_iter().chain(incomplete);
     Ok(([(header::CONTENT_TYPE, kind)], AppendHeaders(headers), body).into_response())

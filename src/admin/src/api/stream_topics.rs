@@ -2,9 +2,11 @@
 
 use crate::api::dead_letters::{decode_cursor, encode_cursor};
 use crate::api::stream_messages::{Period, StreamMessage, TIME_LIMIT_MS};
-use crate::http::response::{ApiError, ApiResult, Json, PageQuery, Query};
+use crate::http::response::{ApiError, PageQuery, Query};
+use crate::http::streamed;
 use crate::state::AdminState;
 use axum::extract::State;
+use axum::response::Response;
 use nightjar_base::parse_time;
 use nightjar_broker::{Scan, TopicCursor};
 use serde::{Deserialize, Serialize};
@@ -52,7 +54,7 @@ pub(crate) async fn list_last_messages(
     Query(query): Query<TopicsQuery>,
     Query(period): Query<Period>,
     Query(page): Query<PageQuery>,
-) -> ApiResult<LastMessages> {
+) -> Result<Response, ApiError> {
     let began = state.handle.tick();
     let (scan, mut cursor) = match decode_cursor(&page)? {
         Some(progress) => progress,
@@ -67,5 +69,7 @@ pub(crate) async fn list_last_messages(
         }
     }
     let next = (!cursor.is_finished).then(|| encode_cursor((&scan, cursor))).flatten();
-    Ok(Json(LastMessages { stream: scan.stream, items: entries.iter().map(StreamMessage::new).collect(), next }))
+    let items = entries.iter().map(StreamMessage::new).collect();
+    let bytes = entries.iter().map(|entry| entry.message.size()).sum();
+    Ok(streamed::json_page(LastMessages { stream: scan.stream, items, next }, bytes))
 }

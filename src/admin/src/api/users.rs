@@ -3,7 +3,7 @@
 use crate::http::caller::Caller;
 use crate::http::response::{ApiError, ApiResult, Json, Name, PageQuery, Query, encode_cursor};
 use crate::state::AdminState;
-use crate::state::body_limits::{USERS_IMPORT_PATH, max_body_bytes};
+use crate::state::body_limits::{BODY_COPIES, ImportMemory, USERS_IMPORT_PATH, max_body_bytes};
 use axum::Extension;
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -312,6 +312,15 @@ pub(crate) struct ImportedFile(
     #[cfg_attr(feature = "openapi", schemars(with = "serde_json::Map<String, Value>"))] Box<RawValue>,
 );
 
+/// Refuses a file whose users, groups, roles and ACLs would not fit in memory. Each of them is a JSON object.
+fn import_within_memory(state: &AdminState, file: Box<RawValue>) -> Result<Enabling, ApiError> {
+    const BYTES_PER_OBJECT: usize = 400;
+    let text = into_raw_text(file);
+    let object_bytes = text.matches('{').count().saturating_mul(BYTES_PER_OBJECT);
+    ImportMemory::new(state).charge(object_bytes.saturating_add(BODY_COPIES * text.len()))?;
+    Ok(Enabling::Import(text))
+}
+
 /// Replaces all users, groups and roles with the content of mosquitto's `dynamic-security.json`.
 pub(crate) async fn import_dynsec_file(
     State(state): State<Arc<AdminState>>,
@@ -319,7 +328,7 @@ pub(crate) async fn import_dynsec_file(
     Query(keep): Query<KeepAccessQuery>,
     Json(ImportedFile(file)): Json<ImportedFile>,
 ) -> ApiResult<Imported> {
-    let import = Enabling::Import(into_raw_text(file));
+    let import = import_within_memory(&state, file)?;
     let impact =
         state.handle.access().enable_users(import, keep.parse_login_methods()?.as_deref(), caller.origin()).await;
     Ok(Json(impact.map_err(rejected_change_error)?.into()))
@@ -334,7 +343,7 @@ pub(crate) async fn preview_import(
     let impact = state
         .handle
         .access()
-        .preview_users(Enabling::Import(into_raw_text(file)), keep.parse_login_methods()?.as_deref())
+        .preview_users(import_within_memory(&state, file)?, keep.parse_login_methods()?.as_deref())
         .await;
     Ok(Json(impact.map_err(rejected_change_error)?.into()))
 }

@@ -3,5 +3,6 @@
 pub(crate) mod caller;
 pub(crate) mod cookie;
 pub(crate) mod response;
+pub(crate) mod streamed;
 pub(crate) mod token;
 pub(crate) mod write_timeout;

@@ -6,10 +6,12 @@ use crate::model::message::is_plain_text;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use nightjar_base::{parse_json_payload, parse_json_payload_with};
-use nightjar_telemetry::csv_line;
+use nightjar_telemetry::{csv_line, write_csv_line};
 use serde_json::Value;
 use serde_json::value::RawValue;
+use std::borrow::Cow;
 use std::collections::BTreeMap;
+use std::io::{self, Write};
 use std::marker::PhantomData;
 
 const MAX_FIELDS: usize = 64;
@@ -65,11 +67,11 @@ fn exact_value(text: &str) -> Value {
     parse_json_payload(text).ok().filter(|value| !is_rounded(value)).unwrap_or_else(|| text.into())
 }
 
-fn csv_cell(value: &Value) -> String {
+fn csv_cell(value: &Value) -> Cow<'_, str> {
     match value {
-        Value::Null => String::new(),
-        Value::String(text) => text.clone(),
-        other => other.to_string(),
+        Value::Null => "".into(),
+        Value::String(text) => text.into(),
+        other => other.to_string().into(),
     }
 }
 
@@ -113,16 +115,23 @@ impl Fields {
     /// The line of CSV for a message, which has the result of [`Self::select`] as `fields`.
     #[must_use]
     pub fn csv_row(&self, message: &Value) -> String {
+        let mut row = Vec::new();
+        self.write_csv_row(&mut row, message).expect("writing to memory succeeds");
+        String::from_utf8(row).expect("the cells are UTF-8")
+    }
+
+    /// Writes a [`Self::csv_row`] without holding it in memory.
+    pub(crate) fn write_csv_row(&self, out: impl Write, message: &Value) -> io::Result<()> {
         let binary = message["payload"].as_str().filter(|text| !is_plain_text(text));
         let cell = |column: &str| match (column, binary) {
-            ("payload", Some(_)) => String::new(),
-            ("payload_base64", Some(bytes)) => STANDARD.encode(bytes),
+            ("payload", Some(_)) => "".into(),
+            ("payload_base64", Some(bytes)) => STANDARD.encode(bytes).into(),
             _ => csv_cell(&message[column]),
         };
         let columns = if self.0.is_empty() { &MESSAGE_COLUMNS[..] } else { &LEADING_COLUMNS };
         let fields = self.0.iter().map(|name| csv_cell(&message["fields"][name]));
-        let cells: Vec<String> = columns.iter().copied().map(cell).chain(fields).collect();
-        csv_line(cells.iter().map(String::as_str))
+        let cells: Vec<_> = columns.iter().copied().map(cell).chain(fields).collect();
+        write_csv_line(out, cells.iter().map(AsRef::as_ref))
     }
 }
 

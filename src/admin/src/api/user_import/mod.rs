@@ -9,14 +9,18 @@ use crate::api::users::rejected_change_error;
 use crate::http::caller::Caller;
 use crate::http::response::{ApiError, ApiResult, Json};
 use crate::state::AdminState;
+use crate::state::body_limits::ImportMemory;
 use axum::Extension;
 use axum::extract::State;
 use axum::http::StatusCode;
 use nightjar_auth::hash::StoredHash;
+use nightjar_base::{JsonSize, MAX_JSON_VALUES};
 use nightjar_diagnostics::named;
 use nightjar_dynsec::{Change, Command, ObjectKind, PasswordHash, Refusal};
 use nightjar_platform::access;
-use serde::{Deserialize, Serialize};
+use serde::de::{DeserializeOwned, Error as _};
+use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::value::RawValue;
 use serde_json::{Value, json};
 use sheet::Column;
 use std::collections::{BTreeMap, HashMap};
@@ -24,6 +28,22 @@ use std::sync::Arc;
 
 /// The most mistakes that an error lists.
 const MAX_LISTED_MISTAKES: usize = 20;
+/// How often a byte of the file is in memory at most: in the request, the decoded text, the CSV reader and the result.
+const FILE_COPIES: usize = 12;
+/// The memory for one role or group of one user, without its name, and how often that name is copied or escaped.
+const BYTES_PER_REFERENCE: usize = 256;
+const REFERENCE_COPIES: usize = 8;
+/// The most roles and groups of one user. Each needs about a kilobyte while its row is checked.
+const MAX_REFERENCES_PER_USER: usize = 10_000;
+
+/// Parses a list or map that has few enough values, because each value needs many times the memory of its text.
+fn bounded<'de, D: Deserializer<'de>, T: DeserializeOwned>(deserializer: D) -> Result<T, D::Error> {
+    let text = <&RawValue>::deserialize(deserializer)?.get();
+    if JsonSize::of(text.as_bytes()).values > MAX_JSON_VALUES {
+        return Err(D::Error::custom(format!("expected at most {MAX_JSON_VALUES} entries")));
+    }
+    serde_json::from_str(text).map_err(D::Error::custom)
+}
 
 /// A CSV file of users.
 #[derive(Deserialize)]
@@ -33,10 +53,10 @@ pub(crate) struct UserImport {
     /// The text of the file. docs/dynamic-security.md describes its columns.
     csv: String,
     /// Roles that every new user gets, in addition to those in its row.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "bounded")]
     roles: Vec<String>,
     /// The passwords of the users whose rows have none, by user name.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "bounded")]
     passwords: BTreeMap<String, String>,
     /// Whether to create users that have no password. They can log in only with a certificate.
     #[serde(default)]
@@ -87,8 +107,34 @@ fn parse_flag(cell: &str) -> Result<bool, String> {
     }
 }
 
+/// The names in a cell of roles or groups.
+fn listed_names((_, cells): &sheet::Row, column: Column) -> impl Iterator<Item = &str> {
+    cells
+        .get(&column)
+        .into_iter()
+        .flat_map(|names| names.split([',', ';']))
+        .map(str::trim)
+        .filter(|name| !name.is_empty())
+}
+
+/// Counts the roles and groups of a row. The result repeats the roles of the request for every user.
+fn charge_references(row: &sheet::Row, import: &UserImport, memory: &mut ImportMemory) -> Result<(), ApiError> {
+    let listed = listed_names(row, Column::Roles).chain(listed_names(row, Column::Groups));
+    for (index, name) in listed.chain(import.roles.iter().map(String::as_str)).enumerate() {
+        if index == MAX_REFERENCES_PER_USER {
+            let limit = format!("at most {MAX_REFERENCES_PER_USER} roles and groups");
+            return Err(ApiError::invalid(format!(
+                "line {}: a user may have {limit}: give the roles to a group",
+                row.0
+            )));
+        }
+        memory.charge(BYTES_PER_REFERENCE + REFERENCE_COPIES * name.len())?;
+    }
+    Ok(())
+}
+
 /// Converts a row to the change that creates its user.
-fn read_user((line, cells): &sheet::Row, import: &UserImport) -> Result<(ImportedUser, Change), String> {
+fn read_user(row @ (line, cells): &sheet::Row, import: &UserImport) -> Result<(ImportedUser, Change), String> {
     let cell = |column| cells.get(&column).map(String::as_str);
     let credentials = || [Column::User, Column::Password, Column::ClientId].into_iter().filter_map(cell);
     // Two stray quotes make one cell of the rows between them.
@@ -99,8 +145,7 @@ fn read_user((line, cells): &sheet::Row, import: &UserImport) -> Result<(Importe
         return Err("the spreadsheet has rounded a long number: format the column as text, and enter it again".into());
     }
     let name = cell(Column::User).ok_or("the user name is empty")?;
-    let list = |column| cell(column).into_iter().flat_map(|names| names.split([',', ';'])).map(str::trim);
-    let names = |column| list(column).filter(|name| !name.is_empty()).map(str::to_owned).collect::<Vec<_>>();
+    let names = |column| listed_names(row, column).map(str::to_owned).collect::<Vec<_>>();
     let (roles, groups) = ([names(Column::Roles), import.roles.clone()].concat(), names(Column::Groups));
     let flag = |column| cell(column).map(parse_flag).transpose();
     let hash = cell(Column::PasswordHash);
@@ -163,11 +208,14 @@ async fn plan(
     import: &UserImport,
     needs_passwords: bool,
 ) -> Result<(UserImportResult, Vec<Change>), ApiError> {
+    let mut memory = ImportMemory::new(state);
+    memory.charge(FILE_COPIES * import.csv.len())?;
     let text = access::decode_text(import.csv.clone().into_bytes()).map_err(ApiError::invalid)?;
     let sheet = sheet::read(&text).map_err(ApiError::invalid)?;
     let (mut result, mut changes, mut mistakes) = (UserImportResult::default(), Vec::new(), Vec::new());
     let mut lines_by_name = HashMap::new();
     for row in &sheet.rows {
+        charge_references(row, import, &mut memory)?;
         let exists = has_login(state, row).await?;
         let checked = read_user(row, import).and_then(|(user, change)| {
             let name = user.username.clone();

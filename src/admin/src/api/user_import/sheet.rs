@@ -8,6 +8,8 @@ use std::collections::BTreeMap;
 pub(super) const MAX_USERS: usize = 10_000;
 /// The header must be among this many first rows. The rows above it are a title.
 const MAX_TITLE_ROWS: usize = 10;
+/// The most cells in one row, as in Excel. The CSV reader needs memory for each, even if it is empty.
+const MAX_CELLS: usize = 16_384;
 const DELIMITERS: [u8; 3] = *b",;\t";
 
 /// The meaning of a column.
@@ -71,8 +73,28 @@ fn records(text: &str, delimiter: u8) -> impl Iterator<Item = (usize, StringReco
     numbered.filter(|(_, record)| record.iter().any(|cell| !cell.trim().is_empty()))
 }
 
+/// Refuses a row with too many cells, before the CSV reader has stored them.
+fn check_row_widths(text: &str, delimiter: u8) -> Result<(), String> {
+    let (mut line, mut cells, mut is_quoted, mut may_quote) = (1, 1, false, true);
+    for byte in text.bytes() {
+        line += usize::from(byte == b'\n');
+        // A quote is special only at the start of a cell, within quotes, and after another quote.
+        if byte == b'"' && (is_quoted || may_quote) {
+            (is_quoted, may_quote) = (!is_quoted, true);
+        } else if !is_quoted {
+            cells = if byte == b'\n' { 1 } else { cells + usize::from(byte == delimiter) };
+            may_quote = byte == b'\n' || byte == delimiter;
+        }
+        if cells > MAX_CELLS {
+            return Err(format!("line {line}: there are more than {MAX_CELLS} cells: remove the unused columns"));
+        }
+    }
+    Ok(())
+}
+
 /// Reads a file whose lines end in `\n`. An error never quotes a cell, which may be a password.
 pub(super) fn read(text: &str) -> Result<Sheet, String> {
+    DELIMITERS.into_iter().try_for_each(|delimiter| check_row_widths(text, delimiter))?;
     let header = |delimiter| {
         let known = |record: &StringRecord| record.iter().filter_map(column_of).collect::<Vec<_>>();
         let rows =
@@ -116,8 +138,8 @@ pub(super) fn read(text: &str) -> Result<Sheet, String> {
         last_line = line;
     }
     // A quote that is not closed makes the rest of the file one cell.
-    let last_record: Vec<_> = text.trim_end().lines().skip(last_line - 1).collect();
-    if last_record.len() > 1 && last_record.concat().matches('"').count() % 2 == 1 {
+    let last_record = || text.trim_end().lines().skip(last_line - 1);
+    if last_record().count() > 1 && last_record().flat_map(|line| line.matches('"')).count() % 2 == 1 {
         return Err(format!("line {last_line}: a quote is not closed"));
     }
     Ok(sheet)
@@ -152,6 +174,7 @@ mod tests {
             ("user,username\n", "line 1: another column"),
             ("user,password\na,can,ary\n", "line 2: there are more cells"),
             ("user,site\na,x\nb,\"canary\nc,y\n", "line 3: a quote is not closed"),
+            (&format!("user\n\"a\"\"\n\"{}", ",".repeat(MAX_CELLS)), "line 3: there are more than 16384 cells"),
             (&format!("user\n{}", "a\n".repeat(MAX_USERS + 1)), "more than 10000 users"),
         ] {
             let error = users(text).expect_err(expected);

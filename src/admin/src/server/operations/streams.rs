@@ -69,7 +69,7 @@ operations! {
         /// Lists the last recorded message of each topic, or of each topic that has become silent.
         get stream_topics = stream_topics::list_last_messages {
             role = Viewer;
-            200 => "A page of topics. A short or empty page can still have a `next`.",
+            200: stream_topics::LastMessages => "A page of topics. A short or empty page can still have a `next`.",
             404 => TOPICS_NOT_RECORDED,
             422 => INVALID_PERIOD,
             503 => UNREADABLE_STREAM,
