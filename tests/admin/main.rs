@@ -18,6 +18,7 @@ mod history;
 mod http;
 mod https;
 mod lists;
+mod memory;
 mod metrics;
 mod monitor;
 mod notifications;

@@ -220,3 +220,30 @@ fn a_reader_continues_on_another_node() {
     expect_numbers(&mut connect.open(&third.broker), 50..1_200);
     expect_numbers(&mut transient, 1..1_200);
 }
+
+#[test]
+fn a_reader_does_not_wait_at_a_message_whose_publisher_has_set_an_offset() {
+    for filter in ["$history/plant@latest/plant/#", "$stream/plant@latest"] {
+        let rules = "allow everyone to publish on #\nallow everyone to subscribe on $stream/plant #\n";
+        let mut admin = AdminClient::prepare(&[PLANT_STREAM_SETTING]);
+        admin.broker.write("rules", rules);
+        admin.broker.configure(
+            "[listeners.main]\naddress = '127.0.0.1:{port}'\nanonymous = true\n[access]\nrules = '{folder}/rules'\n",
+        );
+        admin.broker.start_with_existing_config();
+        let (connect, mut publisher) = (Connect::v5("reader").persistent(), admin.broker.v5("publisher"));
+        let mut reader = connect.clone().manual().open(&admin.broker);
+        reader.subscribe("plant/secret", 1);
+        publisher.publish_as(Publish::new("plant/secret", "relayed").qos(1).prop(prop::user("stream-offset", "0")));
+        reader.expect_payload("relayed");
+        reader.unsubscribe("plant/secret");
+        reader.subscribe(filter, 1);
+        publisher.publish("plant/a", "first", 1);
+        reader.expect_payload("first");
+        reader.disconnect();
+
+        admin.broker.write("rules", &format!("deny everyone to subscribe on plant/secret\n{rules}"));
+        admin.broker.reload();
+        connect.open(&admin.broker).expect_payload("first");
+    }
+}

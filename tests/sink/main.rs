@@ -17,6 +17,7 @@ mod kafka;
 mod kafka_long;
 mod kafka_server;
 mod long;
+mod memory;
 mod notifications;
 mod outage;
 mod outage_brokers;

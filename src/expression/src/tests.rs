@@ -293,3 +293,75 @@ fn times_are_parsed_in_every_common_unit() {
     }
     assert!(time::to_unix_nanos(&"2027-01-15T08:00:00".into()).is_err_and(|why| why.contains("no time zone")));
 }
+
+/// How many of 10,000 evaluations for one message succeed, as with `each`.
+fn affordable_evaluations(source: &str, payload: &str) -> usize {
+    let expression = Expression::compile("body", Some(source), false).expect("valid").expect("a source");
+    let mut scope = EvaluationScope::new(sample_input(payload.as_bytes()));
+    let is_done = |_: &usize| {
+        let failure = scope.evaluate(&expression).err().map(|failure| failure.to_string());
+        assert!(failure.as_ref().is_none_or(|why| why.contains("more work or memory")), "{source}: {failure:?}");
+        failure.is_none()
+    };
+    (0..10_000).take_while(is_done).count()
+}
+
+#[test]
+fn work_is_charged_at_every_depth() {
+    let (list, text) = (format!("[{}0]", "0,".repeat(20_000)), "x".repeat(1 << 20));
+    let payload = format!(r#"{{"a":[{list}],"b":[{list}],"s":"{text}","t":"{text}","m":{{"k":1}}}}"#);
+    for source in [
+        "payload.a == payload.b",
+        "payload.a in [payload.b]",
+        "payload.a in 'x'",
+        "payload.s in payload.m",
+        "[payload.s] == [payload.t]",
+        "[payload.a] | select('eq', payload.b) | length",
+        "[payload.a, payload.b] | sort | length",
+        "[[payload.a, payload.b]] | map('sort') | length",
+        "[payload.a, payload.b] | unique | length",
+        "[payload.s, 'a'] | min",
+        "[payload, payload] | max(attribute='a') | length",
+        "[payload, payload] | groupby('a') | length",
+        "payload | dictsort(by='value') | length",
+        "payload.a is startingwith('x')",
+        "payload.s is lower",
+        "payload.m[payload.s] is defined",
+        "payload.m | pick(payload.s) | length",
+        "payload.s[-1]",
+        "payload.s[:1]",
+        "payload.a[0][-1:] | list",
+    ] {
+        assert!(affordable_evaluations(source, &payload) < 3_000, "{source}");
+    }
+    for source in ["payload.a[0][:2] | list", "[payload, payload] | max(attribute='m.k') | length", "payload.a == [1]"]
+    {
+        assert_eq!(affordable_evaluations(source, &payload), 10_000, "{source}");
+    }
+}
+
+#[test]
+fn a_huge_result_is_refused_before_it_is_allocated() {
+    // Each of these would need hundreds of gigabytes.
+    for source in ["([text] * 500000) | join", "([text] * 500000) | string", "[[text] * 500000] ~ ''"] {
+        assert_eq!(affordable_evaluations(source, &"x".repeat(1 << 20)), 0, "{source}");
+    }
+}
+
+#[test]
+fn charged_operations_keep_their_results() {
+    for (source, expected) in [
+        ("payload.l[1:] | list", "[1,2]"),
+        ("payload.l[::-1] | list", "[2,1,3]"),
+        ("payload.s[-3:-1]", "a,"),
+        ("payload.l[payload.l[1]]", "1"),
+        ("payload.s | split(',') | map('upper') | join(d='-')", "A-B"),
+        ("payload.l | sort(reverse=true)", "[3,2,1]"),
+        (
+            "[payload.o == {'a': [1.0]}, payload.o == {'b': [1]}, payload.l == [3, 1], [3] == payload.l]",
+            "[true,false,false,false]",
+        ),
+    ] {
+        assert_eq!(text_of(source, r#"{"l":[3,1,2],"s":"a,b","o":{"a":[1]}}"#).as_deref(), Ok(expected), "{source}");
+    }
+}
