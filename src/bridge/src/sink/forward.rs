@@ -34,6 +34,8 @@ const MIN_SEND_MS: u64 = 20;
 const CONTROL_MESSAGES_PER_CONNECTION: usize = 16;
 /// The burst size of a rate limit is the rate per second divided by this number.
 const RATE_TO_BURST_DIVISOR: u64 = 10;
+/// A connection may keep buffers for a batch of the memory limit of one message divided by this number.
+const KEPT_BUFFER_DIVISOR: usize = 16;
 /// Kafka accepts records of this size by default.
 const KAFKA_DEFAULT_LIMIT_BYTES: usize = 1_000_000;
 
@@ -174,6 +176,12 @@ impl<'a> Forwarder<'a> {
                         tokio::select! {
                             _ = commands.changed() => return Ok(()),
                             () = self.repeat_unanswered_write(&mut written) => {}
+                        }
+                    }
+                    if self.has_enlarged_buffers(&written) {
+                        tokio::select! {
+                            _ = commands.changed() => {}
+                            () = self.renew_connection(&mut written) => {}
                         }
                     }
                     has_written = written.result.is_ok();
@@ -360,6 +368,23 @@ impl<'a> Forwarder<'a> {
         self.held_since = self.batches.has_held_messages().then(|| self.held_since.unwrap_or(self.last_activity));
         self.idle_writers[lane] = Some(writer);
         Ok(())
+    }
+
+    /// Whether the connection keeps a notable part of the memory. PostgreSQL's library copies the parameters of a
+    /// statement to buffers that it never shrinks.
+    fn has_enlarged_buffers(&self, written: &WriteOutcome) -> bool {
+        written.writer.is_ordered()
+            && written.result.as_ref().err().is_none_or(|error| error.rejection.is_some())
+            && batch_bytes(&written.batch) > max_message_bytes(&self.queue.node) / KEPT_BUFFER_DIVISOR
+    }
+
+    /// Replaces the connection of a finished write. If that fails, the old one stays in use.
+    async fn renew_connection(&mut self, written: &mut WriteOutcome) {
+        if let Ok(Connection { mut writers, lost, .. }) = self.remote.connect(self.queue).await
+            && writers[0].can_replace(&written.writer).await
+        {
+            (written.writer, self.connection.lost) = (writers.swap_remove(0), lost);
+        }
     }
 
     /// Whether a single queued message keeps getting no response, and may be the cause.

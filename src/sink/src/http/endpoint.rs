@@ -1,12 +1,12 @@
 //! Builds the requests for an endpoint.
 
+use super::body::RequestBody;
 use crate::http::signature::Signer;
 use crate::record::batch_id;
 use crate::{Record, SettingError, load_password, read_setting_file};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use http_body_util::Full;
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST, HeaderMap, HeaderName, HeaderValue, LOCATION, USER_AGENT};
 use hyper::{Method, Request, Response, Uri};
 use nightjar_base::Wall;
@@ -133,7 +133,7 @@ impl Endpoint {
     }
 
     /// The request for a batch, signed for an attempt at `now`.
-    pub(super) fn build_request(&self, batch: &[&Record], body: Bytes, now: Wall) -> Request<Full<Bytes>> {
+    pub(super) fn build_request(&self, batch: &[&Record], body: Bytes, now: Wall) -> Request<RequestBody> {
         let id = match batch {
             [record] if !self.is_batched => record.id(),
             _ => batch_id(batch),
@@ -154,14 +154,14 @@ impl Endpoint {
             set("mqtt-retain", &record.message.retain.to_string());
         }
         headers.entry(CONTENT_TYPE).or_insert_with(|| self.content_type(batch));
-        let mut request = Request::new(Full::new(body));
+        let mut request = Request::new(RequestBody(body));
         (*request.method_mut(), *request.uri_mut(), *request.headers_mut()) = (Method::POST, self.uri.clone(), headers);
         request
     }
 
     /// `OPTIONS /` without credentials, which has no effect on the server.
-    pub(super) fn build_ping(&self) -> Request<Full<Bytes>> {
-        let mut request = Request::<Full<Bytes>>::default();
+    pub(super) fn build_ping(&self) -> Request<RequestBody> {
+        let mut request = Request::<RequestBody>::default();
         *request.method_mut() = Method::OPTIONS;
         request.headers_mut().insert(HOST, self.headers[HOST].clone());
         request

@@ -2,6 +2,7 @@
 //!
 //! It always connects to the configured host. It uses no proxy, and follows redirects only within the same origin.
 
+mod body;
 mod endpoint;
 mod names;
 mod report;
@@ -16,8 +17,9 @@ use crate::activity::Activity;
 use crate::format::lines;
 use crate::stream::Stream;
 use crate::{Dialer, Interruption, Record, Sink, WriteError, format_with_causes, one_line_excerpt};
+use body::RequestBody;
 use bytes::Bytes;
-use http_body_util::{BodyExt as _, Full};
+use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper::{Request, Response};
@@ -56,7 +58,7 @@ pub(crate) struct Client {
 }
 
 struct HttpConnection {
-    sender: SendRequest<Full<Bytes>>,
+    sender: SendRequest<RequestBody>,
     activity: Activity,
     _driver: AbortOnDrop,
 }
@@ -168,7 +170,7 @@ impl Client {
 
     async fn send_request(
         &self,
-        request: &Request<Full<Bytes>>,
+        request: &Request<RequestBody>,
         batch: &[&Record],
     ) -> Result<Response<Vec<u8>>, WriteError> {
         // A server may close an idle connection at any moment, so a request that fails on one is retried on a new
@@ -186,7 +188,7 @@ impl Client {
     async fn send_on_connection(
         &self,
         mut connection: HttpConnection,
-        request: &Request<Full<Bytes>>,
+        request: &Request<RequestBody>,
         batch: &[&Record],
     ) -> Result<Response<Vec<u8>>, WriteError> {
         let closed = |error: hyper::Error| {
