@@ -120,7 +120,7 @@ pub struct EvaluationScope<'a> {
     /// The message.
     pub input: Input<'a>,
     variables: Arc<VariableValues>,
-    used_fuel: u64,
+    pub(crate) used_fuel: u64,
     remaining_output_bytes: usize,
     /// What the memory limit leaves for the variables, and for the encoded results.
     remaining_variable_memory: usize,

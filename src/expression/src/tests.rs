@@ -294,16 +294,12 @@ fn times_are_parsed_in_every_common_unit() {
     assert!(time::to_unix_nanos(&"2027-01-15T08:00:00".into()).is_err_and(|why| why.contains("no time zone")));
 }
 
-/// How many of 10,000 evaluations for one message succeed, as with `each`.
-fn affordable_evaluations(source: &str, payload: &str) -> usize {
+/// The fuel that one evaluation uses.
+fn steps_of(source: &str, payload: &str) -> u64 {
     let expression = Expression::compile("body", Some(source), false).expect("valid").expect("a source");
     let mut scope = EvaluationScope::new(sample_input(payload.as_bytes()));
-    let is_done = |_: &usize| {
-        let failure = scope.evaluate(&expression).err().map(|failure| failure.to_string());
-        assert!(failure.as_ref().is_none_or(|why| why.contains("more work or memory")), "{source}: {failure:?}");
-        failure.is_none()
-    };
-    (0..10_000).take_while(is_done).count()
+    scope.evaluate(&expression).expect(source);
+    scope.used_fuel
 }
 
 #[test]
@@ -332,11 +328,11 @@ fn work_is_charged_at_every_depth() {
         "payload.s[:1]",
         "payload.a[0][-1:] | list",
     ] {
-        assert!(affordable_evaluations(source, &payload) < 3_000, "{source}");
+        assert!(steps_of(source, &payload) > 500, "{source}");
     }
     for source in ["payload.a[0][:2] | list", "[payload, payload] | max(attribute='m.k') | length", "payload.a == [1]"]
     {
-        assert_eq!(affordable_evaluations(source, &payload), 10_000, "{source}");
+        assert!(steps_of(source, &payload) < 100, "{source}");
     }
 }
 
@@ -344,7 +340,8 @@ fn work_is_charged_at_every_depth() {
 fn a_huge_result_is_refused_before_it_is_allocated() {
     // Each of these would need hundreds of gigabytes.
     for source in ["([text] * 500000) | join", "([text] * 500000) | string", "[[text] * 500000] ~ ''"] {
-        assert_eq!(affordable_evaluations(source, &"x".repeat(1 << 20)), 0, "{source}");
+        let result = text_of(source, &"x".repeat(1 << 20));
+        assert!(result.is_err_and(|why| why.contains("more work or memory")), "{source}");
     }
 }
 
