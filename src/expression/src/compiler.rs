@@ -275,7 +275,7 @@ impl<'s> Compiler<'s> {
             BinOpKind::Pow => (Instruction::Pow, Guard::NotNull),
             BinOpKind::Concat => (Instruction::StringConcat, Guard::Printable),
         };
-        // A list that is written out needs no guard, unless it is printed. Its author means to repeat it, as in `[0] * 3`.
+        // A list that is written out needs a guard only for printing. Its author may repeat it, as in `[0] * 3`.
         let needs_guard = |operand| !matches!(operand, &Expr::List(_)) || matches!(guard, Guard::Printable);
         let operands = [left, right].map(|operand| (operand, needs_guard(operand).then_some(guard)));
         self.operation(&operands, at, instruction)

@@ -108,7 +108,7 @@ pub(crate) fn apply_charged(state: &mut State, name: &str, arguments: Rest<Value
     state.apply_filter(name, &arguments)
 }
 
-/// The items of a list, which may be lazy and huge. The filter itself pays for them, so it fails before it gets further.
+/// The items of a list, which may be lazy and huge. The filter itself pays for them, and cannot get further.
 fn affordable_items(state: &State, list: &Value) -> impl Iterator<Item = Value> {
     let items = list.as_object().and_then(|list| list.try_iter());
     items.into_iter().flatten().take(affordable_bytes(state) / BYTES_PER_ITEM)

@@ -239,7 +239,7 @@ fn page_lines(format: Format, fields: Fields, (items, bytes): SizedPage) -> BoxS
     stream::iter([write_lines(&mut lines, format, &fields, items).map(|()| lines.into())]).boxed()
 }
 
-/// The lines of all further pages. An error aborts the response, so that the caller cannot mistake a part for the whole.
+/// The lines of all further pages. An error aborts the response, so that a part is not mistaken for the whole.
 fn further_lines(
     state: Arc<AdminState>,
     scan: Scan,
