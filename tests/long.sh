@@ -58,6 +58,12 @@ upgrade() { test_with_release c610e0aa --test cluster newer_program; }
 roll_back() { test_with_release c610e0aa --test cluster rolled_back_with_the_backup; }
 kill_at_start() { NIGHTJAR_CRASH_STARTUP_KILLS=150 cargo_test --test power startup --; }
 fill_the_disk() { NIGHTJAR_CRASH_FULL_ROUNDS=6 cargo_test --test power full_disk --; }
+refill_disks() {
+    local size
+    for size in 128 512 2048; do
+        NIGHTJAR_REFILL_ROUNDS=10 NIGHTJAR_REFILL_MIB=$size cargo_test --test power refill:: -- --test-threads 1
+    done
+}
 kill_bridges() { NIGHTJAR_BRIDGE_ROUNDS=60 cargo_test --test bridge crash --; }
 kill_sinks() { NIGHTJAR_SINK_ROUNDS=${NIGHTJAR_SINK_ROUNDS:-100} cargo_test --test sink long::kills -- --ignored --test-threads 1; }
 kill_delays() { NIGHTJAR_DELAYED_ROUNDS=${NIGHTJAR_DELAYED_ROUNDS:-60} cargo_test --test migration despite_kills --; }
@@ -90,8 +96,8 @@ simulate_lasting_faults() { NIGHTJAR_SIM_LASTING=all simulate many; }
 repeat_seeds() { NIGHTJAR_SIM_TWICE=1 NIGHTJAR_SIM_SEEDS="$NIGHTJAR_SEED..$((NIGHTJAR_SEED + 200))" simulate many; }
 find_injected_faults() { simulate every_injected; }
 
-parts=(build_clients kill_a_process cut_the_power fail_disks spare_neighbours grow kill_at_start fill_the_disk kill_bridges kill_nodes keep_leaders
-    kill_two_of_five part_networks move_the_address slow_the_witness break_machines attack simulate_nodes simulate_lasting_faults repeat_seeds
+parts=(build_clients kill_a_process cut_the_power fail_disks spare_neighbours grow kill_at_start fill_the_disk refill_disks kill_bridges kill_nodes
+    keep_leaders kill_two_of_five part_networks move_the_address slow_the_witness break_machines attack simulate_nodes simulate_lasting_faults repeat_seeds
     kill_sinks drain_a_sink kill_kafka drain_to_kafka kill_delays delay_a_million find_injected_faults back_up model_queues find_old_faults upgrade roll_back interrupt_compactions soak
     model_bridges vary_inputs check_speed)
 [ $# -gt 0 ] || set -- "${parts[@]}"
