@@ -167,7 +167,8 @@ impl SegmentList {
             newer += segment.used_bytes;
             is_recent
         });
-        older.map(|segment| segment.newest_indexes[group]).max().unwrap_or(0)
+        // A segment from before the node joined its cluster has no control group.
+        older.filter_map(|segment| segment.newest_indexes.get(group).copied()).max().unwrap_or(0)
     }
 
     /// Removes and returns the oldest segment if nothing needs it: each group's entries in it are at or below

@@ -8,7 +8,7 @@
 use crate::raft::codec::{self, ChunkId};
 use crate::raft::snapshot_progress::PROBE_CHUNK;
 use crate::raft::snapshot_window::ChunkWindow;
-use crate::raft::state_machine::snapshot_meta;
+use crate::raft::state_machine::{checkpoint_applied_entries, snapshot_meta};
 use crate::raft::types::{RaftVote, Types};
 use crate::requests::{RaftRpc, error_code};
 use crate::rpc::CallError;
@@ -175,9 +175,7 @@ impl SnapshotOffer {
         if known.is_none() {
             // Check that the member is reachable before creating a copy for it. The probe also announces the estimated
             // size, which older releases ignore.
-            let is_shard = self.group.0 < self.store.shard_count();
-            let bytes = if is_shard { self.store.lock(self.group).table_bytes() } else { 0 };
-            let probe = PROBE_CHUNK.encode_with_content(&bytes.to_le_bytes());
+            let probe = PROBE_CHUNK.encode_with_content(&self.present_bytes().to_le_bytes());
             let answer = call(RaftRpc::SnapshotChunk, probe, TRANSFER_REQUEST_TIMEOUT).await;
             answer.map(drop).or_else(|error| if is_unknown_transfer_error(&error) { Ok(()) } else { Err(error) })?;
         }
@@ -197,7 +195,7 @@ impl SnapshotOffer {
             )?,
         };
         let mut window = ChunkWindow::new(limit);
-        let mut in_flight = FuturesOrdered::new();
+        let (mut in_flight, started, mut sent_bytes) = (FuturesOrdered::new(), Types::now(), 0);
         loop {
             if self.is_withdrawn.load(Ordering::Relaxed) {
                 return Err(SnapshotSendError::Withdrawn);
@@ -206,8 +204,18 @@ impl SnapshotOffer {
                 let id = ChunkId { number: next.number + in_flight.len() as u32, ..next };
                 in_flight.push_back(self.send_chunk(to, Arc::clone(&copy), id, &call));
             }
-            let Some(round_trip) = in_flight.next().await.transpose()?.flatten() else { break };
+            let (round_trip, bytes) = match in_flight.next().await.transpose().map(Option::flatten) {
+                Ok(Some(sent)) => sent,
+                Ok(None) => break,
+                Err(SnapshotSendError::Call(error @ CallError::Refused(_))) if !is_unknown_transfer_error(&error) => {
+                    drop(in_flight);
+                    self.prepare_retry(sent_bytes, started.elapsed()).await;
+                    return Err(error.into());
+                }
+                Err(error) => return Err(error),
+            };
             window.record_round_trip(round_trip);
+            sent_bytes += bytes as u64;
             next.number += 1;
             self.transfers.lock().insert(to, (next, limit));
             *self.last_used_at.lock() = Types::now();
@@ -234,14 +242,30 @@ impl SnapshotOffer {
         if answer.vote >= *vote { Ok(answer) } else { Err(SnapshotSendError::Outdated) }
     }
 
-    /// Sends one chunk, and returns its round-trip time. Returns `None` if `id` is past the last chunk.
+    /// The estimated size of the group's data now, which may be newer than the snapshot.
+    fn present_bytes(&self) -> u64 {
+        if self.group.0 < self.store.shard_count() { self.store.lock(self.group).table_bytes() } else { 0 }
+    }
+
+    /// Handles a follower that could store only `stored_bytes` of the snapshot. If consumers have emptied their queues
+    /// since, a new snapshot replaces this one. Otherwise the next attempt waits, because it will probably fail too.
+    async fn prepare_retry(&self, stored_bytes: u64, spent: Duration) {
+        if self.present_bytes() >= stored_bytes {
+            return task::sleep((4 * spent).min(COPY_RETRY_DELAY)).await;
+        }
+        // After a timeout, the next refusal leads here again.
+        let _ = task::timeout(COPY_RETRY_DELAY, checkpoint_applied_entries(&self.store, self.group)).await;
+        self.is_withdrawn.store(true, Ordering::Relaxed);
+    }
+
+    /// Sends one chunk, and returns its round-trip time and size. Returns `None` if `id` is past the last chunk.
     async fn send_chunk<F>(
         &self,
         to: NodeId,
         copy: Arc<SnapshotCopy>,
         id: ChunkId,
         call: &impl Fn(RaftRpc, Bytes, Duration) -> F,
-    ) -> Result<Option<Duration>, SnapshotSendError>
+    ) -> Result<Option<(Duration, usize)>, SnapshotSendError>
     where
         F: Future<Output = Result<Bytes, CallError>>,
     {
@@ -259,7 +283,7 @@ impl SnapshotOffer {
                 return Err(self.handle_failed_call(to, error));
             }
         }
-        Ok(Some(started.elapsed()))
+        Ok(Some((started.elapsed(), chunk.len())))
     }
 
     /// Ends an offer whose rows cannot be read. The next attempt makes a new one.

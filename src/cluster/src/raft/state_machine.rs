@@ -201,6 +201,15 @@ impl RaftStateMachine<Types> for GroupStateMachine {
     }
 }
 
+/// Waits until the tables have all entries that are applied now.
+pub(super) async fn checkpoint_applied_entries(store: &Store, group: ShardId) {
+    let (log, applied) = (store.group_log(group), store.applied_state(group).point.index);
+    while log.checkpointed() < applied {
+        store.checkpoint();
+        task::sleep(CHECKPOINT_POLL_INTERVAL).await;
+    }
+}
+
 /// Builds snapshots. The store's tables serve as the snapshot, so this costs no more than a checkpoint.
 pub(super) struct SnapshotBuilder {
     group: ShardId,
@@ -215,10 +224,8 @@ impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
 
     async fn build_snapshot(&mut self) -> io::Result<RaftSnapshot> {
         let Self { group, store, must_be_current } = self;
-        let (log, applied) = (store.group_log(*group), store.applied_state(*group).point.index);
-        while *must_be_current && log.checkpointed() < applied {
-            store.checkpoint();
-            task::sleep(CHECKPOINT_POLL_INTERVAL).await;
+        if *must_be_current {
+            checkpoint_applied_entries(store, *group).await;
         }
         snapshot_from_offer(SnapshotOffer::new(store, *group))
     }
