@@ -200,14 +200,17 @@ impl Compactor {
     /// Whether the tables have enough dead space for a compaction, counting deletions that await a checkpoint.
     pub(crate) fn is_due(&self) -> bool {
         // A shard is empty while a snapshot replaces it, so all its new rows would count as dead space.
-        let is_installing = || self.core.is_writing_rows.iter().any(|group| group.load(Ordering::Acquire));
-        let was_installing = is_installing();
+        let was_installing = self.is_installing();
         let size = TableSize::measure(&self.core);
         !self.is_running()
             && !was_installing
-            && !is_installing()
+            && !self.is_installing()
             && self.backoff.is_none_or(|backoff| backoff.has_ended(self.core.config.clock.tick(), size))
             && self.is_bloated(size)
+    }
+
+    fn is_installing(&self) -> bool {
+        self.core.is_writing_rows.iter().any(|group| group.load(Ordering::Acquire))
     }
 
     fn is_bloated(&self, size: TableSize) -> bool {
@@ -227,7 +230,10 @@ impl Compactor {
         let core = &self.core;
         if will_compact {
             core.compaction_reserve.release();
-        } else if !self.is_running() && !core.counters.are_checkpoints_paused.load(Ordering::Relaxed) {
+        } else if !self.is_running()
+            && !self.is_installing()
+            && !core.counters.are_checkpoints_paused.load(Ordering::Relaxed)
+        {
             let (streams, dead_letters) = core.history_bytes();
             core.compaction_reserve.refill(core, streams + dead_letters + core.usage.stored_bytes());
         }

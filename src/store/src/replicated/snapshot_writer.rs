@@ -50,16 +50,19 @@ impl SnapshotWriter {
     /// whereas a refused snapshot is sent again.
     fn check_room_to_install(&self) -> io::Result<()> {
         let (core, received) = (&self.core, self.space.bytes());
-        let free = core.files.free_space()?;
-        if core.files.capacity().is_none() || free >= AMPLE_SPACE_BYTES + received + received / 4 {
+        let free = core.files.free_space()?.saturating_add(core.compaction_reserve.bytes());
+        if core.files.capacity().is_none() || free >= AMPLE_SPACE_BYTES + received + received / 2 {
             return Ok(());
         }
         let replaced = core.shards.get(usize::from(self.group.0)).map_or(0, |shard| shard.lock().table_bytes());
         let kept = TableSize::measure(core).live_bytes.saturating_sub(replaced);
-        let reusable = core.engine.size().0.saturating_sub(kept);
-        // Rows that take the place of their file are packed densely.
-        let fits_in_place = free >= WORKING_SPACE_BYTES + (received / 4).saturating_sub(reusable);
-        if fits_in_place || free + reusable >= SPACE_PER_STORED_BYTE * received {
+        let (file_bytes, _) = core.engine.size();
+        let reusable = file_bytes.saturating_sub(kept);
+        // Rows that take the place of their file need up to 1.4 times its size.
+        let fits_in_place = free >= WORKING_SPACE_BYTES + (received / 2).saturating_sub(reusable);
+        // sled writes new segments before it frees those of the old rows.
+        let can_delete = free >= file_bytes.min(core.engine.empty_file_bytes());
+        if fits_in_place || (can_delete && free + reusable >= SPACE_PER_STORED_BYTE * received) {
             return Ok(());
         }
         Err(io::Error::new(io::ErrorKind::StorageFull, "the disk has no room to install the snapshot"))
@@ -86,6 +89,7 @@ impl SnapshotWriter {
             // exempt: it does not read the tables, and its routes are needed until the new ones are loaded.
             replace_state(&core, at, &MemoryEngine::default(), |_, _| {})?;
         }
+        core.compaction_reserve.release();
         let truncates = must_truncate(&*core.files, &install);
         let finished =
             install_rows(&*core.files, &*core.engine, (group, &install), truncates).map_err(io::Error::other);
