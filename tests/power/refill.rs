@@ -1,7 +1,7 @@
 //! A backlog fills the disks, is delivered, and fills them again, beside a stream and a publisher that never stops. No
 //! command is needed, and every acknowledged message arrives.
 
-use crate::support::burst::offline_subscriber;
+use crate::support::burst::{offline_subscriber, publish_all};
 use crate::support::cluster::Cluster;
 use crate::support::{Broker, Client, Connect, Disk, Packet, Publish, Read, missing, ms, secs, wait_until};
 use crate::{incompressible_bytes, number_from_env};
@@ -19,11 +19,18 @@ fn disk_mib() -> u64 {
     number_from_env("NIGHTJAR_REFILL_MIB").unwrap_or(128)
 }
 
+fn stream_mib() -> u64 {
+    number_from_env("NIGHTJAR_REFILL_STREAM_MIB").unwrap_or(disk_mib() / 8)
+}
+
+/// The backlog that must fit above the floor. An empty database has 32 MiB, and sled needs up to three times the size of
+/// its rows.
+fn min_backlog_mib() -> u64 {
+    ((disk_mib() - (disk_mib() / 3).min(256) - 32) / 3).saturating_sub(stream_mib())
+}
+
 fn settings() -> [String; 3] {
-    let max_bytes = format!(
-        "streams.plant.max_bytes={}MiB",
-        number_from_env("NIGHTJAR_REFILL_STREAM_MIB").unwrap_or(disk_mib() / 8)
-    );
+    let max_bytes = format!("streams.plant.max_bytes={}MiB", stream_mib());
     [r#"streams.plant.topics=["plant/#"]"#.to_owned(), max_bytes, "session.queue_bytes=unlimited".to_owned()]
 }
 
@@ -52,6 +59,34 @@ fn three_unequal_disks_are_filled_and_drained_repeatedly() {
     cluster.wait_for_voters();
     fill_and_drain(&[&cluster[0], &cluster[1], &cluster[2]]);
     (0..3).for_each(|node| cluster.kill(node));
+}
+
+/// The leader's last checkpoint, and so its first snapshot, still has the backlog.
+#[test]
+fn a_node_that_had_no_room_for_a_snapshot_gets_a_smaller_one_after_the_delivery() {
+    let settings = ["session.queue_bytes=unlimited", "store.journal_budget=32MiB", "store.segment_size=4MiB"];
+    let mut cluster = Cluster::start_with_settings(3, &settings);
+    cluster.wait_for_voters();
+    let (consumer, count) = (offline_subscriber(&cluster[0], "consumer", "plant/#"), 1_800);
+    let messages = (0..count).map(|number| Publish::new("plant/a", payload(number)));
+    assert_eq!(publish_all(&mut Connect::v5("publisher").open(&cluster[0]), messages), 0);
+    cluster.kill(2);
+    std::fs::remove_dir_all(cluster[2].data()).unwrap();
+    let _disk = mount(&cluster[2], 96);
+    wait_until("the node is replaced", TIMEOUT, || {
+        cluster.ctl_output(0, &["cluster", "replace", "n3"]).status.success()
+    });
+    cluster.launch(2);
+    wait_until("the snapshot is refused", TIMEOUT, || cluster[2].log().contains("cannot store a snapshot"));
+
+    let mut received = BTreeSet::new();
+    receive_until(&consumer, &[&cluster[0]], &mut None, &mut received, |received| received.len() == count as usize);
+    wait_until("the node serves", secs(90), || stores_message(&cluster[2]));
+    (0..3).for_each(|node| cluster.kill(node));
+}
+
+fn payload(number: u64) -> Vec<u8> {
+    [&number.to_le_bytes()[..], &incompressible_bytes(number << 20, MESSAGE_BYTES)].concat()
 }
 
 /// The state of the publisher.
@@ -104,7 +139,7 @@ fn fill_and_drain(nodes: &[&Broker]) {
                  all nodes serve by {:.0?}",
                 began.elapsed()
             );
-            assert!(megabytes >= disk_mib() / 16, "round {round}: only {megabytes} MB were accepted");
+            assert!(megabytes >= min_backlog_mib(), "round {round}: only {megabytes} MB were accepted");
         }
     });
 }
@@ -176,8 +211,7 @@ fn publish_forever(port: u16, progress: &Progress) {
         while is_running() {
             let first = progress.acknowledged.load(Ordering::SeqCst);
             for (id, number) in (1..).zip(first..first + MESSAGES_IN_FLIGHT) {
-                let payload = [&number.to_le_bytes()[..], &incompressible_bytes(number << 20, MESSAGE_BYTES)].concat();
-                if !client.try_send(&Publish::new("plant/a", payload).qos(1).id(id).encode(5)) {
+                if !client.try_send(&Publish::new("plant/a", payload(number)).qos(1).id(id).encode(5)) {
                     continue 'connection;
                 }
             }

@@ -123,32 +123,27 @@ impl DiskSpace {
 struct Baseline {
     /// The size of the queued and retained messages when there was last room for more.
     stored: u64,
-    /// The most live data that the database file has held. sled reuses the space of deleted rows.
-    peak_live: u64,
-    /// The size of the database file at the last measurement. `None` before the first one.
-    file_bytes: Option<u64>,
+    /// The most live data that the database file has held, and the file's size at that time. sled reuses the space of
+    /// deleted rows. `None` before the first measurement.
+    peak: Option<TableSize>,
     /// The size up to which streams and dead letters may grow, and the end of that period.
     history_limit: (u64, Tick),
 }
 
 impl Baseline {
     fn follow(&mut self, disk: &DiskSpace) {
-        let TableSize { live_bytes, file_bytes } = disk.tables;
-        let previous = self.file_bytes.replace(file_bytes);
-        if previous.is_none_or(|previous| file_bytes < previous) {
-            self.peak_live = live_bytes + disk.tables.reusable_bytes();
+        let (tables, is_first) = (disk.tables, self.peak.is_none());
+        let estimate = TableSize { live_bytes: tables.live_bytes + tables.reusable_bytes(), ..tables };
+        let peak = self.peak.filter(|peak| peak.file_bytes <= tables.file_bytes).unwrap_or(estimate);
+        let is_higher = tables.live_bytes > peak.live_bytes && disk.room_above(disk.floor()) > 0;
+        self.peak = Some(if is_higher { tables } else { peak });
+        if is_first || self.room_to_grow(disk) > 0 {
+            self.stored = disk.stored;
         }
-        if disk.room_above(disk.floor()) > 0 {
-            self.peak_live = self.peak_live.max(live_bytes);
-        }
-        self.stored = match previous.is_none() || self.room_to_grow(disk) > 0 {
-            true => disk.stored,
-            false => self.stored,
-        };
     }
 
     fn room_to_grow(&self, disk: &DiskSpace) -> u64 {
-        let deleted = self.peak_live.saturating_sub(disk.tables.live_bytes + disk.changes);
+        let deleted = self.peak.unwrap_or_default().live_bytes.saturating_sub(disk.tables.live_bytes + disk.changes);
         disk.room_above(disk.floor()).max(SPACE_PER_STORED_BYTE * deleted)
     }
 
@@ -385,6 +380,12 @@ mod tests {
         let filling = [disk(700, 30, 0), disk(300, 250, 0), disk(257, 280, 0), disk(250, 285, 0)];
         assert_eq!(allowances(filling), [444, 44, 20, 0]);
         assert_eq!(allowances([filling[2], filling[3], disk(250, 230, 0)]), [20, 0, 100]);
+    }
+
+    #[test]
+    fn the_space_of_delivered_messages_stays_usable_when_the_file_shrinks_a_little() {
+        let [.., refill] = allowances([disk(257, 280, 0), disk(230, 285, 0), disk(240, 200, 0)]);
+        assert_eq!(refill, 160);
     }
 
     #[test]
