@@ -85,6 +85,31 @@ fn a_node_that_had_no_room_for_a_snapshot_gets_a_smaller_one_after_the_delivery(
     (0..3).for_each(|node| cluster.kill(node));
 }
 
+/// The publisher's node learns of the full disk only from the next heartbeat.
+#[test]
+fn a_consumer_is_admitted_after_another_program_has_filled_a_disk_that_the_majority_needs() {
+    let cluster = Cluster::prepare_with_settings(3, &["session.queue_bytes=unlimited"]);
+    let disks = [0, 1].map(|node| mount(&cluster[node], [1024, 256][node]));
+    let mut cluster = cluster.start_all();
+    cluster.wait_for_voters();
+    cluster.terminate(2);
+    let consumer = offline_subscriber(&cluster[0], "consumer", "plant/#");
+    let (progress, port) = (Progress::default(), cluster[0].port());
+    let acknowledged = || progress.acknowledged.load(Ordering::SeqCst);
+    std::thread::scope(|scope| {
+        let _stop = StopOnDrop(&progress);
+        scope.spawn(|| publish_forever(port, &progress));
+        wait_until("there is a backlog", TIMEOUT, || acknowledged() > 1_000);
+        disks[1].fill();
+        wait_until_blocked(&cluster[0], acknowledged);
+    });
+    let count = acknowledged();
+    receive_until(&consumer, &[&cluster[0]], &mut None, &mut BTreeSet::new(), |received| {
+        received.range(..count).count() as u64 == count
+    });
+    (0..2).for_each(|node| cluster.kill(node));
+}
+
 fn payload(number: u64) -> Vec<u8> {
     [&number.to_le_bytes()[..], &incompressible_bytes(number << 20, MESSAGE_BYTES)].concat()
 }

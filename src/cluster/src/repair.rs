@@ -19,7 +19,7 @@ use crate::rpc::{ConnectionClass, Network, Peer};
 use crate::safeguard::Safeguard;
 use bytes::Bytes;
 use futures_util::future::join_all;
-use nightjar_base::NodeId;
+use nightjar_base::{NodeId, Tick};
 use nightjar_platform::task;
 use nightjar_store::Store;
 use parking_lot::Mutex;
@@ -27,6 +27,11 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
+
+/// The status of a repair that only needs time.
+pub(crate) const CATCHING_UP: &str = "this node is restoring its data from the other nodes";
+/// The shortest time between two log messages about the same wait.
+const LOG_INTERVAL_MS: u64 = 30_000;
 
 /// The error with which a member ends after it has decided to discard its data. The next start deletes the data.
 #[derive(Debug, thiserror::Error)]
@@ -93,14 +98,20 @@ impl Repair {
             if full_since.is_some_and(|since| now.since(since) >= STABLE_AFTER_MS) {
                 status = Some(self.discard_if_safe().await?);
             }
-            // The sizes in a status change all the time, so only its first part decides whether it is new.
-            let kind =
-                status.as_deref().map(|status| status.split(|c: char| c.is_ascii_digit()).next().map(str::to_owned));
-            if let Some(status) = status.as_ref().filter(|_| kind != logged) {
+            // The size in a status can change all the time.
+            let words = |status: &str| status.replace(|c: char| c.is_ascii_digit(), "");
+            let is_new = |status: &&String| {
+                logged.as_ref().is_none_or(|(last, at): &(String, Tick)| {
+                    words(last) != words(status) || (last != *status && now.since(*at) >= LOG_INTERVAL_MS)
+                })
+            };
+            if let Some(status) = status.as_ref().filter(is_new) {
                 tracing::warn!("{status}");
+                logged = Some((status.clone(), now));
             }
+            logged = logged.filter(|_| status.is_some());
             let pause = if status.is_some() { 10 * POLL_INTERVAL } else { PERIODIC_CHECK_INTERVAL };
-            (logged, *self.status.lock()) = (kind, status);
+            *self.status.lock() = status;
             task::sleep(pause).await;
         }
     }
@@ -135,7 +146,6 @@ impl Repair {
 
     /// Advances the repair of an incomplete node. Returns what it waits for, or `None` once the node is complete.
     async fn catch_up(&self) -> io::Result<Option<String>> {
-        const LOSS: &str = "this node has lost data that it had acknowledged";
         let (store, trust) = (&self.node.store, self.groups.trust());
         if !store.is_incomplete() {
             self.write_progress(Store::mark_incomplete).await?;
@@ -144,12 +154,12 @@ impl Repair {
         let silent = join_all(self.groups.all().map(|group| self.advance_standing(group, &nodes))).await;
         if let Some(address) = silent.into_iter().flatten().next() {
             return Ok(Some(format!(
-                "{LOSS}, and votes only when all nodes have answered, or when the others have a majority without it: \
-                 start the node at {address}, or see \"Automatic repair\" in docs/cluster.md"
+                "this node has lost data, and cannot tell how much: start the node at {address}, or see \"Automatic \
+                 repair\" in docs/cluster.md"
             )));
         }
         if self.groups.all().any(|group| trust.standing(group.id()) != Standing::Complete) {
-            return Ok(Some(format!("{LOSS}, and is catching up from the other nodes")));
+            return Ok(Some(CATCHING_UP.to_owned()));
         }
         let lost = trust.remembered();
         self.write_progress(move |store| store.mark_complete(lost)).await?;
@@ -195,6 +205,11 @@ impl Repair {
         let view = self.health.health_snapshot();
         let serving = view.reachable_peer_reports().filter(|(_, report)| !report.condition.lacks_quorum);
         let data_bytes = serving.map(|(_, report)| report.storage.data_bytes).max();
+        if data_bytes.is_none() {
+            // No node serves without this one, so consumers need its last reserve.
+            let store = self.node.store.clone();
+            task::blocking("repair", move || store.release_compaction_reserve()).await?;
+        }
         let missing = self.node.store.missing_space_for_new_copy(data_bytes.unwrap_or(0));
         if missing > 0 {
             let missing = missing.div_ceil(1 << 20);
@@ -205,7 +220,7 @@ impl Repair {
             self.write_progress(Store::discard_at_next_start).await?;
             return Err(io::Error::other(RestartForRepair));
         }
-        Ok(format!("{FULL}, and keeps its data until a majority of the others has all of it: start any stopped nodes"))
+        Ok(format!("{FULL}, and the others still need its data: free disk space, or start any stopped nodes"))
     }
 
     /// Whether each group has this node's entries on a majority, and works without this node. If so, the node stays

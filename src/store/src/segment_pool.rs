@@ -346,6 +346,10 @@ impl SegmentPool {
         freed
     }
 
+    pub(crate) fn has_reserve(&self) -> bool {
+        self.state.lock().reserve_file_bytes > 0
+    }
+
     fn pop_spare_above(&self, count: usize) -> Option<String> {
         let mut state = self.state.lock();
         if state.spare_files.len() > count { state.spare_files.pop().map(|(name, _)| name) } else { None }

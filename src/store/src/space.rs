@@ -189,6 +189,11 @@ impl Store {
             || core.snapshot_refused_at.lock().is_some_and(|at| core.config.clock.tick().since(at) < SNAPSHOT_RETRY_MS)
     }
 
+    /// Gives the space that is set aside for compactions to the journal.
+    pub fn release_compaction_reserve(&self) {
+        self.core.compaction_reserve.release();
+    }
+
     /// The disk space that is missing for a new copy of `data_bytes`, if this copy is discarded first.
     #[must_use]
     pub fn missing_space_for_new_copy(&self, data_bytes: u64) -> u64 {

@@ -32,6 +32,8 @@ const MAX_SYNC_DELAY: Duration = Duration::from_secs(5);
 /// The limit on unsynced bytes with `durability = "sync"`, because the next acknowledgement has to wait for them.
 const MAX_UNSYNCED_BYTES: usize = 256 << 10;
 const FULL_DISK_RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// The time in which heartbeats tell the other nodes that this node has no allowance left.
+const CLUSTER_LIMIT_DELAY: Duration = Duration::from_millis(500);
 
 pub(crate) struct JournalThread {
     core: Arc<Core>,
@@ -352,6 +354,9 @@ impl JournalThread {
                 Err(AppendError::Full(error)) => {
                     // Stop the publishers before the reserve is released.
                     self.core.measure_allowance();
+                    if self.core.replicated.get().is_some() && self.core.segment_pool.has_reserve() {
+                        thread::sleep(CLUSTER_LIMIT_DELAY);
+                    }
                     if !self.core.segment_pool.delete_reserve_and_spares() {
                         // Do not report the wait for space as disk latency.
                         self.core.counters.write_started_micros.store(0, Ordering::Relaxed);
