@@ -135,13 +135,14 @@ impl GroupLog {
     #[must_use]
     pub fn too_long_up_to(&self) -> u64 {
         let core = &self.core;
-        let (budget, free) = (core.journal_budget(), core.files.free_space().unwrap_or(u64::MAX));
+        let budget = core.journal_budget();
         let max_bytes = if core.is_out_of_space() {
             budget / 4
         } else {
             let while_running = budget.max(MIN_FOLLOWER_LOG_BYTES).max(core.engine.size().0.saturating_mul(2));
+            let headroom = u64::try_from(core.disk_headroom()).unwrap_or(0);
             // A node that has just returned still needs the entries that were kept for it.
-            while_running.min(free / 2).max(core.log_bytes_for_offline_nodes())
+            while_running.min(headroom / 2).max(core.log_bytes_for_offline_nodes())
         };
         core.segments.newest_of_group_before_recent(max_bytes, usize::from(self.group.0))
     }
@@ -165,6 +166,10 @@ pub(super) fn on_purge_durable(core: &Arc<Core>, group: ShardId, point: EntryId)
         let Some(core) = core.upgrade() else { return };
         if let Some(replicated) = core.replicated.get() {
             replicated.logs[usize::from(group.0)].lock().record_durable_purge(point);
+        }
+        // Only a round of checkpoints deletes the purged segments.
+        if core.is_out_of_space() {
+            core.request_checkpoint();
         }
     })
 }
