@@ -1,7 +1,7 @@
 //! Small and full disks. Delivered messages never fill a disk, and clients that need no storage are served even when it
 //! is full.
 
-use crate::support::{Broker, Client, Connect, Disk, Publish, Read, missing, ms, secs, wait_until};
+use crate::support::{Broker, Client, Connect, Disk, Publish, Read, Will, missing, ms, secs, wait_until};
 
 fn start_on_tmpfs(mebibytes: u64, settings: &[&str]) -> (Broker, Disk) {
     let mut broker = Broker::prepare(settings);
@@ -40,10 +40,12 @@ fn connects_abandoned_on_a_full_disk_release_their_half_open_slots() {
     let settings = ["limits.half_open=10", "store.segment_size=1MiB", "store.journal_budget=4MiB"];
     let (mut broker, disk) = start_on_tmpfs(32, &settings);
     let persistent = |number: u64| Connect::v5(&format!("device-{number}")).persistent();
+    // Publishers cannot use the reserve, but wills can.
+    let mut filler = 100;
     wait_until("the journal has run out of space", secs(30), || {
         disk.fill();
-        broker.v5("p").send_publish(Publish::new("t", vec![1; 100_000]).retain().qos(1));
-        persistent(0).try_open(broker.port(), ms(500)).is_none()
+        filler += 1;
+        persistent(filler).will(Will::new("t", [1; 60_000])).try_open(broker.port(), secs(2)).is_none()
     });
     for number in 0..30 {
         assert!(persistent(number).try_open(broker.port(), ms(150)).is_none());

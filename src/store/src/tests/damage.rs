@@ -290,7 +290,8 @@ fn a_publisher_that_heeds_congestion_never_pauses_the_checkpoints() {
         assert!(!store.stats().checkpoint_held && store.is_writable());
         count += 1;
     }
-    assert!(count > 400 && disk.used() < 3 << 20, "{count} messages in {} bytes", disk.used());
+    // The floor is a third of the disk, which leaves room for 700 messages.
+    assert!((400..=700).contains(&count), "{count} messages");
     (0..count).for_each(|number| _ = submit(&store, vec![retain_topic_op(&store, &format!("t/{number}"), b"")]));
     wait_until("the deletion makes room", || {
         store.measure_allowance();

@@ -76,5 +76,5 @@ fn publishers_at_the_largest_disk_wait_before_the_majority_is_full() {
 
 #[test]
 fn a_node_whose_disk_has_filled_returns_once_the_backlog_is_delivered() {
-    check_unequal_disks([7_000, 7_000, 1_200], Safeguard::DiscardFullCopy);
+    check_unequal_disks([7_000, 7_000, 800], Safeguard::DiscardFullCopy);
 }
