@@ -112,6 +112,11 @@ impl AdminSession {
         self.print(&response, |response| format!("{}\n", table::cell(&response["reason"])))?;
         // Reason codes from 0x80 are failures (MQTT 5, 2.4).
         match response["code"].as_u64() {
+            Some(code) if code == ReasonCode::QuotaExceeded as u64 => Err(Failure::Answered {
+                code: EXIT_REFUSED,
+                text: "the broker rejected the message, because the disk or a limit is full: see `nightjar ctl alerts`"
+                    .to_owned(),
+            }),
             Some(code @ 0x80..) => {
                 let error =
                     u8::try_from(code).ok().and_then(ReasonCode::from_u8).and_then(CommitError::from_reason_code);

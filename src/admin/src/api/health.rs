@@ -72,13 +72,16 @@ impl IntoResponse for HealthReport {
 
 /// Checks whether this node can serve clients.
 pub(crate) fn check_readiness(handle: &Handle, listeners: &[ListenerStatus], cluster: Option<&Status>) -> HealthReport {
-    const BACKPRESSURE_DETAIL: &str = "storage cannot keep up, so publishers are under backpressure";
+    let blocked_detail = match handle.operator().lacks_disk_space() {
+        true => "the disk is nearly full, so publishers wait",
+        false => "storage cannot keep up, so publishers are under backpressure",
+    };
     let is_blocked = handle.operator().holds_publishers_back();
     let failure = match handle.operator().health() {
         // Backpressure fails the check only while another node accepts publishers. If no node were ready, the consumers
         // that would free the space could not connect through a load balancer.
         Health::Writable if is_blocked && handle.operator().others_accept_publishers() => {
-            Some(BACKPRESSURE_DETAIL.to_owned())
+            Some(blocked_detail.to_owned())
         }
         Health::Writable => None,
         Health::Stalled { why, .. } => Some(format!("temporarily unwritable: {why}")),
@@ -99,7 +102,7 @@ pub(crate) fn check_readiness(handle: &Handle, listeners: &[ListenerStatus], clu
     let mut checks = vec![
         Check {
             degraded: is_blocked && failure.is_none(),
-            ..Check::new("store", failure, if is_blocked { BACKPRESSURE_DETAIL } else { "writable" })
+            ..Check::new("store", failure, if is_blocked { blocked_detail } else { "writable" })
         },
         Check::new("listeners", no_listeners, format!("{} open", listeners.len())),
         Check { degraded, ..Check::new("certificates", all_expired, certificates) },

@@ -2,7 +2,7 @@
 
 use crate::diagnostics::alerts::{Alert, alert, shell_quote};
 use crate::diagnostics::node_alerts::NodeFacts;
-use nightjar_store::SpaceUsage;
+use nightjar_store::{Health, SpaceUsage};
 use std::cmp::Reverse;
 
 /// An alert is raised if the free disk space falls below this size or a third of the disk's capacity, whichever is
@@ -12,6 +12,8 @@ const LOW_DISK_BYTES: u64 = 1 << 30;
 const DISK_FULL_WARNING_HOURS: f64 = 24.0;
 /// Smaller uses of the disk are not mentioned.
 const SIGNIFICANT_BYTES: u64 = 1 << 20;
+/// Reducing a use below the total divided by this number would not help.
+const ADVICE_SHARE_DIVISOR: u64 = 50;
 
 pub(super) fn add_disk_alert(facts: &NodeFacts, found: &mut Vec<Alert>) {
     let Some(free) = facts.disk_free_bytes else { return };
@@ -35,10 +37,14 @@ pub(super) fn disk_space_alert(kind: &'static str, problem: &str, facts: &NodeFa
     let uses = uses_by_size(facts);
     let sizes: Vec<_> = uses.iter().map(|(name, bytes, _)| format!("{name} {} MiB", bytes >> 20)).collect();
     let usage = if sizes.is_empty() { String::new() } else { format!(" In use: {}.", sizes.join(", ")) };
-    let advice: String =
-        uses.iter().filter_map(|(.., advice)| Some(format!("{advice} ", advice = advice.as_ref()?))).take(2).collect();
-    let next = format!("{advice}A compaction releases a reserve, and returns unused space to the disk.");
-    alert(kind, format!("{problem}{usage}"), next).command("nightjar ctl store compact")
+    let total: u64 = uses.iter().map(|(_, bytes, _)| bytes).sum();
+    let large = uses.iter().filter(|(_, bytes, _)| *bytes >= total / ADVICE_SHARE_DIVISOR);
+    let mut advice: Vec<&str> = large.filter_map(|(.., advice)| advice.as_deref()).take(2).collect();
+    if matches!(facts.health, Health::Stalled { .. }) {
+        advice.push("If a deletion fails, run `nightjar ctl store compact`, which releases a reserve.");
+    }
+    let next = if advice.is_empty() { "Enlarge the disk.".to_owned() } else { advice.join(" ") };
+    alert(kind, format!("{problem}{usage}"), next).command("nightjar ctl store")
 }
 
 /// The significant uses of the disk, largest first, each with the way to reduce it.

@@ -125,7 +125,7 @@ fn add_store_alerts(facts: &NodeFacts, found: &mut Vec<Alert>) {
             found.push(disk_space_alert("not_durable", &text, facts));
         }
         Health::Writable if facts.has_backpressure && facts.checkpoint_waits_for_space => {
-            let place = if facts.node.is_some() { " of most nodes" } else { "" };
+            let place = if facts.node.is_some() { " of this node or most nodes" } else { "" };
             let text = format!(
                 "Publishers are blocked: the remaining disk space{place} is reserved for delivering stored messages."
             );

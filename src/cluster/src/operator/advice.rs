@@ -9,6 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 pub(super) const BACKPRESSURE_ADVICE: &str = "this node is applying backpressure to publishers because its store or another node \
      cannot keep up: check the sync latency (nightjar ctl status --figures)";
+pub(super) const FULL_DISKS_ADVICE: &str =
+    "publishers wait because this disk or most disks are nearly full: see what uses them (nightjar ctl alerts)";
 
 /// The ways in which a running node can be impaired.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,7 +67,7 @@ pub(super) fn suggested_actions(
     }
     // Suggest a replacement only if most nodes are up, because a membership change needs a majority.
     let can_replace = nodes.iter().filter(|node| node.up).count() * 2 > nodes.len();
-    for (name, id) in down.into_iter().map(|node| (&node.name, argument(node))) {
+    for (name, id) in down.into_iter().filter(|node| !node.this).map(|node| (&node.name, argument(node))) {
         advice.push(if can_replace {
             format!("{name} is down: start it, or replace it if permanently lost (nightjar ctl cluster replace {id})")
         } else {

@@ -5,10 +5,12 @@ use crate::health::stall::{self, StallReason};
 use crate::health::view::HealthView;
 use crate::local_node::LocalNode;
 use crate::operator::advice::{
-    BACKPRESSURE_ADVICE, describe_transfer, impaired_nodes, single_voter_advice, suggested_actions, witness_advice,
+    BACKPRESSURE_ADVICE, FULL_DISKS_ADVICE, describe_transfer, impaired_nodes, single_voter_advice, suggested_actions,
+    witness_advice,
 };
 use crate::operator::pending::OperatorRequests;
 use crate::raft::{Group, Groups, Members, SnapshotProgress};
+use crate::repair::CATCHING_UP;
 use crate::replication::barrier::Barriers;
 use crate::rpc::OLD_PEER_ADVICE;
 use nightjar_base::{IncarnationId, NodeId, ShardId, Wall};
@@ -249,7 +251,9 @@ pub(crate) fn build_status(inputs: &StatusInputs<'_>) -> Status {
     let shards = groups.split_last().map_or(&[][..], |(_, shards)| shards);
     let state = state_name(&control, local.id, local.incarnation(), cluster.is_some());
     let transfer = describe_transfer(shards.iter().filter_map(|shard| shard.incoming_snapshot));
-    let transfer = transfer.or_else(|| inputs.repair.clone());
+    // A snapshot that does not fit is sent again and again, so its progress would hide the reason.
+    let transfer =
+        inputs.repair.clone().filter(|why| why != CATCHING_UP).or(transfer).or_else(|| inputs.repair.clone());
     let waiting_for = match state {
         "waiting" => requests.waiting_status(),
         "starting" if transfer.is_none() => inputs.handshake_refusal.clone(),
@@ -287,7 +291,8 @@ pub(crate) fn build_status(inputs: &StatusInputs<'_>) -> Status {
     advice.extend(witness_advice(&up, &view.witnesses()));
     advice.extend(single_voter_advice(&control));
     advice.extend(lack_of_room.map(|why| format!("this node redirects clients to other nodes: {why}")));
-    advice.extend(has_backpressure.then(|| BACKPRESSURE_ADVICE.to_owned()));
+    let backpressure_advice = if local.store.lacks_space() { FULL_DISKS_ADVICE } else { BACKPRESSURE_ADVICE };
+    advice.extend(has_backpressure.then(|| backpressure_advice.to_owned()));
     Status {
         cluster: cluster.clone(),
         node: local.id.to_string(),

@@ -214,6 +214,12 @@ impl OperatorHandle {
         overload::has_prolonged_backpressure(&self.broker)
     }
 
+    /// Whether publishers wait until disk space is freed.
+    #[must_use]
+    pub fn lacks_disk_space(&self) -> bool {
+        self.broker.store.lacks_space()
+    }
+
     /// Whether another node of the cluster applies no backpressure.
     #[must_use]
     pub fn others_accept_publishers(&self) -> bool {
