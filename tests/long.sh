@@ -58,11 +58,12 @@ upgrade() { test_with_release c610e0aa --test cluster newer_program; }
 roll_back() { test_with_release c610e0aa --test cluster rolled_back_with_the_backup; }
 kill_at_start() { NIGHTJAR_CRASH_STARTUP_KILLS=150 cargo_test --test power startup --; }
 fill_the_disk() { NIGHTJAR_CRASH_FULL_ROUNDS=6 cargo_test --test power full_disk --; }
+refill() { NIGHTJAR_REFILL_ROUNDS=10 NIGHTJAR_REFILL_MIB=$1 cargo_test --test power "$2" -- --test-threads 1; }
+# The largest disk of the cluster has four times the given size.
 refill_disks() {
-    local size
-    for size in 128 512 2048; do
-        NIGHTJAR_REFILL_ROUNDS=10 NIGHTJAR_REFILL_MIB=$size cargo_test --test power refill:: -- --test-threads 1
-    done
+    refill 128 filled_and_drained
+    NIGHTJAR_REFILL_EXT4=1 refill 512 filled_and_drained
+    refill 2048 a_small_disk_is_filled
 }
 kill_bridges() { NIGHTJAR_BRIDGE_ROUNDS=60 cargo_test --test bridge crash --; }
 kill_sinks() { NIGHTJAR_SINK_ROUNDS=${NIGHTJAR_SINK_ROUNDS:-100} cargo_test --test sink long::kills -- --ignored --test-threads 1; }
