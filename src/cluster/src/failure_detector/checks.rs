@@ -77,8 +77,10 @@ impl FailureDetector {
         let HealthMonitor { node, groups, .. } = &*self.health;
         let timeouts = self.health.timeouts();
         let now = node.clock.tick();
+        // A former leader in repair sends nothing, which says nothing about its speed.
         let led = groups
             .all()
+            .filter(|_| !groups.trust().is_in_repair())
             .filter(|group| group.leads() && slow_leader::can_others_commit_alone(view, &group.members(), timeouts));
         let logs: Vec<LeaderLogProgress> = led
             .map(|group| {
