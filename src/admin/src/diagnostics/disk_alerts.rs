@@ -14,6 +14,7 @@ const DISK_FULL_WARNING_HOURS: f64 = 24.0;
 const SIGNIFICANT_BYTES: u64 = 1 << 20;
 /// Reducing a use below the total divided by this number would not help.
 const ADVICE_SHARE_DIVISOR: u64 = 50;
+const QUEUES: &str = "queues and other live data";
 
 pub(super) fn add_disk_alert(facts: &NodeFacts, found: &mut Vec<Alert>) {
     let Some(free) = facts.disk_free_bytes else { return };
@@ -38,13 +39,15 @@ pub(super) fn disk_space_alert(kind: &'static str, problem: &str, facts: &NodeFa
     let sizes: Vec<_> = uses.iter().map(|(name, bytes, _)| format!("{name} {} MiB", bytes >> 20)).collect();
     let usage = if sizes.is_empty() { String::new() } else { format!(" In use: {}.", sizes.join(", ")) };
     let total: u64 = uses.iter().map(|(_, bytes, _)| bytes).sum();
-    let large = uses.iter().filter(|(_, bytes, _)| *bytes >= total / ADVICE_SHARE_DIVISOR);
+    let large = uses.iter().filter(|(_, bytes, advice)| advice.is_some() && *bytes >= total / ADVICE_SHARE_DIVISOR);
+    // A backlog leaves no room for a compaction, and needs none after its delivery.
+    let is_backlog = facts.health == Health::Writable && large.clone().next().is_some_and(|(name, ..)| *name == QUEUES);
     let mut advice: Vec<&str> = large.filter_map(|(.., advice)| advice.as_deref()).take(2).collect();
-    if matches!(facts.health, Health::Stalled { .. }) {
-        advice.push("If a deletion fails, run `nightjar ctl store compact`, which releases a reserve.");
+    if !is_backlog {
+        advice.push("After a deletion, a compaction releases a reserve, and returns unused space to the disk.");
     }
-    let next = if advice.is_empty() { "Enlarge the disk.".to_owned() } else { advice.join(" ") };
-    alert(kind, format!("{problem}{usage}"), next).command("nightjar ctl store")
+    let command = if is_backlog { "nightjar ctl sessions list" } else { "nightjar ctl store compact" };
+    alert(kind, format!("{problem}{usage}"), advice.join(" ")).command(command)
 }
 
 /// The significant uses of the disk, largest first, each with the way to reduce it.
@@ -73,7 +76,7 @@ fn uses_by_size(facts: &NodeFacts) -> Vec<(&'static str, u64, Option<String>)> {
             dead_letters,
             advice("Replay the dead letters, or run `nightjar ctl dead-letters remove --all`."),
         ),
-        ("queues and other live data", other_live_data, queue_advice),
+        (QUEUES, other_live_data, queue_advice),
         ("unused database space", unused_database, None),
         ("journal and reserves", journal, None),
         ("backups", backups, advice("Move the backups to another disk, and set backup.folder.")),
