@@ -65,6 +65,8 @@ pub(crate) struct ResourcePressure {
     /// Whether the disk is within one margin of being short.
     is_disk_tight: AtomicBool,
     is_disk_short: AtomicBool,
+    /// Whether the last check has found the disk clearly not short.
+    had_disk_headroom: AtomicBool,
     /// Whether memory use is above half of its watermark.
     is_memory_tight: AtomicBool,
     /// When publishers were last seen without backpressure.
@@ -94,6 +96,17 @@ impl ResourcePressure {
     /// Whether free disk space is so low that streams and dead letters should stop growing.
     pub(crate) fn is_disk_short(&self) -> bool {
         self.is_disk_short.load(Ordering::Relaxed)
+    }
+
+    /// Records a check of the disk. Returns whether the disk is short, if that has changed.
+    ///
+    /// A shortage ends only after two checks with clear headroom. Trims and checkpoints move the estimate, and each
+    /// interruption would let the streams settle at a larger size.
+    fn record_disk_headroom(&self, headroom: i64, margin: u64) -> Option<bool> {
+        let has_headroom = headroom.saturating_sub_unsigned(margin / 4) >= 0;
+        let has_recovered = self.had_disk_headroom.swap(has_headroom, Ordering::Relaxed) && has_headroom;
+        let is_short = headroom < 0 || (self.is_disk_short() && !has_recovered);
+        (self.is_disk_short.swap(is_short, Ordering::Relaxed) != is_short).then_some(is_short)
     }
 
     #[cfg(test)]
@@ -243,13 +256,13 @@ pub(crate) fn update_disk_pressure(broker: &Broker) {
     let free = broker.store.free_space().unwrap_or(u64::MAX);
     broker.store.set_low_watermark(limits.disk_watermark);
     broker.store.measure_allowance();
-    let headroom = broker.store.disk_headroom();
-    let is_tight = headroom.saturating_sub_unsigned(broker.store.disk_margin()) < 0 || free < limits.disk_watermark;
+    let (headroom, margin) = (broker.store.disk_headroom(), broker.store.disk_margin());
+    let is_tight = headroom.saturating_sub_unsigned(margin) < 0 || free < limits.disk_watermark;
     broker.resource_pressure.is_disk_tight.store(is_tight, Ordering::Relaxed);
-    match (broker.resource_pressure.is_disk_short.swap(headroom < 0, Ordering::Relaxed), headroom < 0) {
-        (false, true) => tracing::warn!(free, "the disk is short of space: `nightjar ctl alerts` shows what uses it"),
-        (true, false) => tracing::info!(free, "the disk has enough space again"),
-        _ => {}
+    match broker.resource_pressure.record_disk_headroom(headroom, margin) {
+        Some(true) => tracing::warn!(free, "the disk is short of space: `nightjar ctl alerts` shows what uses it"),
+        Some(false) => tracing::info!(free, "the disk has enough space again"),
+        None => {}
     }
     let disk = free < limits.disk_watermark;
     if broker.resource_pressure.is_disk_low.swap(disk, Ordering::Relaxed) != disk {
@@ -261,5 +274,20 @@ pub(crate) fn update_disk_pressure(broker: &Broker) {
         } else {
             tracing::info!("free space is above limits.disk_low_watermark again");
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_shortage_of_disk_space_ends_after_two_checks_with_clear_headroom() {
+        let pressure = ResourcePressure::default();
+        let is_short = |headroom| {
+            pressure.record_disk_headroom(headroom, 40);
+            pressure.is_disk_short()
+        };
+        assert_eq!([5, -1, 50, -1, 5, 5, 10, 10, 5].map(is_short).map(u8::from), [0, 1, 1, 1, 1, 1, 1, 0, 0]);
     }
 }
