@@ -141,6 +141,30 @@ fn a_trim_frees_space_although_a_backlog_awaits_its_checkpoint() {
 }
 
 #[test]
+fn clients_and_deletions_continue_when_another_program_takes_the_released_reserve_too() {
+    let (mut broker, disk) = start_on_tmpfs(512, &[]);
+    broker.ctl(&["stream", "set", "plant", "--topic", "plant/#", "--max-bytes", "100MiB"]);
+    let reader = offline_subscriber(&broker, "reader", "jobs");
+    // With this much live data, no compaction starts, which would release the whole reserve.
+    publish_mb(&broker, "plant/a", 90);
+    publish_mb(&broker, "jobs", 12);
+    broker.checkpoint();
+    broker.restart();
+    // These subscriptions need more than the journal's own reserve and its spare segments.
+    let (mut client, filter) = (Connect::v5("client").persistent().expiry(60).open(&broker), "x".repeat(30_000));
+    for _ in 0..150 {
+        disk.fill();
+        assert_eq!(client.subscribe(&filter, 1), 1);
+        assert_eq!(client.unsubscribe(&filter), 0);
+    }
+    receive_mb(&broker, &reader, 12);
+    broker.ctl(&["stream", "remove", "plant", "--yes"]);
+    broker.ctl(&["store", "compact"]);
+    assert!(free_mib(&broker) > 60, "{} MiB\n{}", free_mib(&broker), broker.log());
+    broker.kill();
+}
+
+#[test]
 fn an_erasure_on_a_full_disk_blocks_no_publisher() {
     let (mut broker, _disk) = start_on_tmpfs(256, &[PLANT_STREAM]);
     let message = |number| Publish::new(&format!("plant/{}", number % 5), incompressible_bytes(number, 4_000));

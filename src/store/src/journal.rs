@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// The maximum length of a new segment on a nearly full disk, unless its first record needs more. A segment of this
 /// length fits into the space freed by deleting the reserve file.
-const SMALL_SEGMENT_BYTES: u64 = 1 << 20;
+pub(crate) const SMALL_SEGMENT_BYTES: u64 = 1 << 20;
 /// The page size of the page cache on most machines.
 const OS_PAGE_BYTES: u64 = 4096;
 

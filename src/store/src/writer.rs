@@ -6,7 +6,7 @@
 
 use super::config::Durability;
 use super::core::{CheckpointJob, Core, JournalQueue, JournalRequest, LogJob, LogWrite, Submission};
-use super::journal::{AppendError, Journal};
+use super::journal::{AppendError, Journal, SMALL_SEGMENT_BYTES};
 use super::log_writer::LogJobs;
 use super::record::{EntryKind, RecordBuilder};
 use super::stats::Counters;
@@ -354,10 +354,15 @@ impl JournalThread {
                 Err(AppendError::Full(error)) => {
                     // Stop the publishers before the reserve is released.
                     self.core.measure_allowance();
-                    if self.core.replicated.get().is_some() && self.core.segment_pool.has_reserve() {
+                    let is_replicated = self.core.replicated.get().is_some();
+                    if is_replicated && self.core.segment_pool.has_reserve() {
                         thread::sleep(CLUSTER_LIMIT_DELAY);
                     }
-                    if !self.core.segment_pool.delete_reserve_and_spares() {
+                    // A cluster node keeps its last reserve for as long as the other nodes serve without it.
+                    let needed = SMALL_SEGMENT_BYTES + self.record_builder.len() as u64;
+                    let has_freed_space = self.core.segment_pool.delete_reserve_and_spares()
+                        || (!is_replicated && self.core.compaction_reserve.shrink(needed));
+                    if !has_freed_space {
                         // Do not report the wait for space as disk latency.
                         self.core.counters.write_started_micros.store(0, Ordering::Relaxed);
                         let why =

@@ -1,7 +1,7 @@
 //! Disk space that is set aside for deleting data from a full disk.
 //!
 //! sled writes new segments before a deletion frees any old one. The journal's reserve cannot provide that space,
-//! because publishers use it up.
+//! because consumers and other programs use it up.
 
 use crate::core::Core;
 use nightjar_platform::disk;
@@ -18,6 +18,8 @@ const MIN_LIVE_BYTES: u64 = 4 << 20;
 const MIN_RESERVE_BYTES: u64 = 24 << 20;
 /// A deletion of any size grows the database by about 45 MiB before its segments are reused.
 const MAX_RESERVE_BYTES: u64 = 64 << 20;
+/// The part of the reserve that the journal cannot borrow.
+const KEPT_BYTES: u64 = MIN_RESERVE_BYTES / 2;
 const MAX_DISK_SHARE_DIVISOR: u64 = 6;
 
 pub(crate) struct CompactionReserve {
@@ -45,6 +47,21 @@ impl CompactionReserve {
             let _ = fs::remove_file(&*path);
             self.bytes.store(allocated_bytes(&path), Ordering::Relaxed);
         }
+    }
+
+    /// Gives up to `bytes` to the file system, and returns whether it gave any. A program that has filled the disk would
+    /// take whatever the caller does not use at once.
+    pub(crate) fn shrink(&self, bytes: u64) -> bool {
+        let (path, before) = (self.path.lock(), self.bytes());
+        if before > KEPT_BYTES {
+            let rest = before.saturating_sub(bytes).max(KEPT_BYTES);
+            // The blocks lie beyond the end of the file, so the file must first grow over them. After a failure, the
+            // size below shows that nothing was freed.
+            let truncate = |file: fs::File| file.set_len(before).and_then(|()| file.set_len(rest));
+            let _ = fs::File::options().write(true).open(&*path).and_then(truncate);
+            self.bytes.store(allocated_bytes(&path), Ordering::Relaxed);
+        }
+        self.bytes() < before
     }
 
     /// Fits the reserve to `live_bytes` of data. The reserve takes at most a third of the free space.
