@@ -118,6 +118,9 @@ impl LastingFault {
         profile.lasting_fault = Some(self);
         if self != Self::FullDisks {
             profile.disk_bytes = UNLIMITED_DISKS;
+        } else if profile.disk_bytes == UNLIMITED_DISKS {
+            // An injected fault has replaced the seed's own choice.
+            profile.disk_bytes = [3_500, 800, 1_500, 2_500, 1_500].map(|kibibytes| kibibytes << 10);
         }
         match self {
             Self::FullDisks => profile.queue_overflow = None,
