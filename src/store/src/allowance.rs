@@ -80,6 +80,8 @@ struct DiskSpace {
     reserves: u64,
     /// The journal segments that a checkpoint can free.
     freeable: u64,
+    /// The space that a checkpoint leaves for other journal records.
+    journal_headroom: u64,
     /// Everything that the store uses or could use.
     total: u64,
     configured_floor: u64,
@@ -114,7 +116,8 @@ impl DiskSpace {
     fn room_beside_checkpoint(&self) -> u64 {
         let needed = CHECKPOINT_SPACE_PER_CHANGE * self.changes;
         // The journal cannot use what the tables have preallocated.
-        self.free.saturating_add(self.preallocated.min(needed / 2)).saturating_sub(needed + self.consumer_bytes())
+        let usable = self.free.saturating_add(self.preallocated.min(needed / 2));
+        usable.saturating_sub(needed + self.journal_headroom + self.consumer_bytes())
     }
 }
 
@@ -154,7 +157,10 @@ impl Baseline {
         let growth = self.room_to_grow(disk).max(replacements.saturating_mul(CHARGE_PER_BYTE));
         // Replacements still grow a densely packed file.
         let dead = disk.tables.file_bytes.saturating_sub(SPACE_PER_STORED_BYTE * disk.tables.live_bytes);
-        growth.min(disk.room_above((disk.floor() / 2).saturating_sub(dead))).min(disk.room_beside_checkpoint())
+        // Stop before the checkpoint only just fits, because the last messages exceed the allowance. A paused checkpoint
+        // frees no journal segments, so the journal would fill the disk.
+        let beside_checkpoint = disk.room_beside_checkpoint().saturating_sub(disk.changes);
+        growth.min(disk.room_above((disk.floor() / 2).saturating_sub(dead))).min(beside_checkpoint)
     }
 }
 
@@ -172,6 +178,8 @@ pub(crate) struct AllowanceState {
     has_room: AtomicBool,
     charged_bytes: AtomicU64,
     max_charged_bytes: AtomicU64,
+    /// The number of other nodes whose publishers share that limit.
+    other_nodes: AtomicU64,
     /// This node's own limit and the size of its live data, at the last measurement.
     measured: Mutex<Option<(WriteLimit, u64)>>,
     /// Whether a checkpoint would have raised the allowance noticeably at the last measurement.
@@ -209,9 +217,12 @@ impl Core {
             + CHECKPOINT_SPACE_PER_CHANGE * self.allowance.change_growth.load(Ordering::Relaxed)
     }
 
-    /// The charged bytes after the pending submissions and a message of `bytes`.
+    /// The charged bytes after the pending submissions and a message of `bytes`. This node cannot see the pending
+    /// submissions of other nodes, so it assumes that each has as many.
     fn charged_bytes_after(&self, bytes: usize) -> u64 {
-        self.charged_bytes() + CHARGE_PER_BYTE * (self.pending_submission_bytes.load(Ordering::Relaxed) + bytes) as u64
+        let nodes = 1 + self.allowance.other_nodes.load(Ordering::Relaxed);
+        let pending = nodes * self.pending_submission_bytes.load(Ordering::Relaxed) as u64;
+        self.charged_bytes() + CHARGE_PER_BYTE * (pending + bytes as u64)
     }
 
     pub(crate) fn has_allowance(&self) -> bool {
@@ -290,6 +301,7 @@ impl Core {
             preallocated,
             reserves,
             freeable: journal.freeable_bytes,
+            journal_headroom: self.journal_headroom_bytes(),
             total: free.saturating_add(spares + reserves + journal.allocated_bytes + allocated),
             configured_floor: self.config.free_space_floor,
             tables: TableSize::measure(self),
@@ -335,8 +347,10 @@ impl Store {
         WriteLimit::new(self.core.charged_bytes(), allowance)
     }
 
-    /// Sets the limit at which publishers wait. A cluster node needs this call, because its own disk does not decide.
-    pub fn set_write_limit(&self, limit: WriteLimit) {
+    /// Sets the limit at which the publishers of this node and of `other_nodes` wait. A cluster node needs this call,
+    /// because its own disk does not decide.
+    pub fn set_write_limit(&self, limit: WriteLimit, other_nodes: usize) {
+        self.core.allowance.other_nodes.store(other_nodes as u64, Ordering::Relaxed);
         self.core.allowance.set_limit(limit);
     }
 
@@ -392,7 +406,7 @@ mod tests {
     fn the_changes_in_memory_can_always_be_checkpointed() {
         for (free, changes) in (0..700).step_by(7).flat_map(|free| (0..100).map(move |changes| (free, changes))) {
             let [allowance] = allowances([DiskSpace { configured_floor: 0, ..disk(free, 1, changes) }]);
-            assert!(allowance == 0 || allowance + 4 * changes + 16 <= free, "{allowance} of {free}, {changes} pending");
+            assert!(allowance == 0 || allowance + 5 * changes + 16 <= free, "{allowance} of {free}, {changes} pending");
         }
     }
 

@@ -49,6 +49,6 @@ impl FailureDetector {
             false => limits.get(&id).copied().unwrap_or(WriteLimit::NONE),
         };
         let of_groups = groups.all().filter_map(|group| space::limit_of_majority(view, &group.members(), limit_of));
-        node.store.set_write_limit(of_groups.min().unwrap_or(own));
+        node.store.set_write_limit(of_groups.min().unwrap_or(own), view.reachable_peer_reports().count());
     }
 }

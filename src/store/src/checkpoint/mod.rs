@@ -64,6 +64,13 @@ struct Checkpointer {
 /// The error for a round of checkpoints that was aborted because the store is stopping or the journal has failed.
 struct CheckpointAborted;
 
+impl Core {
+    /// The journal space that is kept for other records during a checkpoint.
+    pub(crate) fn journal_headroom_bytes(&self) -> u64 {
+        JOURNAL_HEADROOM_BYTES.min(self.config.segment_bytes)
+    }
+}
+
 impl Checkpointer {
     fn new(core: Arc<Core>) -> Self {
         let previous_checkpoints = vec![0; core.checkpointed_indexes.len()];
@@ -141,7 +148,7 @@ impl Checkpointer {
         }
         // The journal's share must stay free: otherwise the journal waits for space while the checkpoint waits for it.
         let share = needed / 2;
-        let in_journal = share + JOURNAL_HEADROOM_BYTES.min(core.config.segment_bytes);
+        let in_journal = share + core.journal_headroom_bytes();
         let room = (free + preallocated).saturating_sub(in_journal.saturating_sub(core.segment_pool.spare_bytes()));
         share <= room && core.engine.reserve(share, share.max(room / 2)).is_ok()
     }
