@@ -1,7 +1,8 @@
 //! Shared subscriptions with members at several nodes.
 
+use crate::support::burst::publish_all;
 use crate::support::wire::PUBACK;
-use crate::support::{Client, Connect, V5, V311, WAIT_TIMEOUT, prop, wait_until};
+use crate::support::{Client, Connect, Publish, V5, V311, WAIT_TIMEOUT, prop, wait_until};
 use crate::{Cluster, RetryingPublisher, connect_subscriber, count_payloads, count_payloads_per_client, read_payloads};
 use std::collections::BTreeMap;
 
@@ -148,6 +149,18 @@ fn messages_are_spread_evenly_over_members_of_all_nodes() {
     texts.iter().for_each(|text| assert_eq!(client.publish("t", text, 1), 0));
     let received = count_payloads_per_client(many.iter_mut().chain([&mut alone]), texts.len());
     assert_eq!(received.iter().map(BTreeMap::len).collect::<Vec<_>>(), [10; 9]);
+}
+
+#[test]
+fn the_share_of_a_busy_persistent_member_goes_to_the_others_in_order() {
+    let cluster = Cluster::start(3);
+    let worker = |node: usize| Connect::v5(&format!("worker {node}")).persistent().expiry(600);
+    let mut idle = connect_subscriber(&cluster, 0, &worker(0), "$share/g/t");
+    let _busy =
+        [1, 2].map(|node| connect_subscriber(&cluster, node, &worker(node).receive_maximum(1).manual(), "$share/g/t"));
+    publish_all(&mut cluster[1].v5("publishes"), (0..300).map(|number| Publish::new("t", number.to_string())));
+    let numbers: Vec<usize> = read_payloads(&mut idle, 298).iter().map(|text| text.parse().unwrap()).collect();
+    assert!(numbers.is_sorted(), "{numbers:?}");
 }
 
 /// Publishes the numbers at QoS 1.

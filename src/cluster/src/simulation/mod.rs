@@ -45,6 +45,7 @@ mod runner;
 mod scenarios;
 mod scripted_client;
 mod service;
+mod shared_jobs;
 mod steady_publisher;
 mod streams;
 mod tests;

@@ -22,7 +22,8 @@ use crate::core::outbound::{flush, lanes};
 use crate::observe::reporting::report_group_drop;
 use nightjar_base::SessionId;
 use nightjar_mqtt::{Message, QoS};
-use nightjar_shard::{Entry, Reason, Session};
+use nightjar_shard::{Entry, Holder, Op, Reason, Session};
+use parking_lot::MutexGuard;
 use std::cell::Cell;
 use std::convert::identity;
 use std::sync::Arc;
@@ -83,6 +84,7 @@ pub(crate) fn hand_out_backlog(broker: &Broker, group: &Arc<LocalGroup>) {
 /// Dispatches the backlogs of all groups. Called periodically, because a member can gain room without an event.
 pub(crate) fn hand_out_all(broker: &Broker) {
     for group in broker.groups.with_backlog() {
+        group.dispatch_round.lock().turns.check(broker.cluster.incarnation());
         hand_out_backlog(broker, &group);
         move_if_stalled(broker, &group);
     }
@@ -212,14 +214,15 @@ fn begin_dispatch_round(broker: &Broker, group: &Arc<LocalGroup>, members: &Grou
     let mut ready = ready_members(members, &mut round);
     if ready.is_empty() {
         round.is_open = false;
-        return;
+        return pass_unused_turns(broker, group, round);
     }
+    let claimable = claimable_count(broker, group, &mut round);
     let epoch = round.roster.scan_epoch();
     let returned_count = round.transits.returned_message_count;
     let has_more = ready.len() == MAX_MEMBERS_TRIED;
     drop(round);
     let mut ops = Vec::new();
-    let search = assign_stored_messages(broker, group, members, &mut ready, may_read_disk);
+    let search = assign_stored_messages(broker, group, members, &mut ready, claimable, may_read_disk);
     let mut round = group.dispatch_round.lock();
     (round.pending_take_results, round.has_claimed_qos0) = (0, false);
     let mut unclaimed = None;
@@ -250,12 +253,46 @@ fn begin_dispatch_round(broker: &Broker, group: &Arc<LocalGroup>, members: &Grou
     };
     let continues = round.pending_take_results == 0 && is_unfinished;
     round.is_open = round.pending_take_results > 0 || continues;
+    if !round.is_open {
+        return pass_unused_turns(broker, group, round);
+    }
     drop(round);
     if !ops.is_empty() {
         broker.store.submit(&mut ops, None);
     }
     if continues {
         lanes::request_dispatch_from_disk(&broker.backlog_reader, group);
+    }
+}
+
+/// The number of waiting messages that this node may claim in one round.
+fn claimable_count(broker: &Broker, group: &LocalGroup, round: &mut DispatchRound) -> usize {
+    if broker.cluster.is_standalone() {
+        return MAX_PAGE_ENTRIES;
+    }
+    let waiting = broker.store.lock(group.shard).group(&group.share).map_or(0, |queue| queue.waiting().0);
+    if waiting == 0 {
+        round.turns.clear();
+    }
+    round.turns.claimable(broker.cluster.incarnation(), waiting).min(MAX_PAGE_ENTRIES as u64) as usize
+}
+
+/// Tells the other nodes that this node's members cannot take the messages that are left for them.
+fn pass_unused_turns(broker: &Broker, group: &LocalGroup, mut round: MutexGuard<'_, DispatchRound>) {
+    let incarnation = broker.cluster.incarnation();
+    if !round.turns.is_awaited(incarnation) {
+        return;
+    }
+    let queue = broker.store.lock(group.shard).group(&group.share).map(|queue| (queue.id(), queue.waiting().0));
+    let Some((queue, waiting @ 1..)) = queue else { return round.turns.clear() };
+    // Behind a long backlog, the other nodes have enough messages.
+    if round.turns.unreserved(waiting) < MAX_PAGE_ENTRIES as u64 {
+        round.turns.spend(incarnation, u64::MAX);
+        drop(round);
+        let nobody =
+            Holder { incarnation, connection: 0, session: None, packet_id: 0, qos: QoS::AtMostOnce, left: false };
+        let pass = Op::Take { queue, share: Arc::clone(&group.share), holder: Box::new(nobody), entries: Vec::new() };
+        broker.store.submit(&mut vec![(group.shard, pass)], None);
     }
 }
 
@@ -309,9 +346,10 @@ fn assign_stored_messages(
     group: &LocalGroup,
     members: &GroupMembers,
     ready: &mut [ReadyMember<'_>],
+    claimable: usize,
     may_read_disk: bool,
 ) -> QueueSearchResult {
-    let wanted = ready.iter().map(|member| member.free_window_slots).sum::<usize>().min(MAX_PAGE_ENTRIES);
+    let wanted = ready.iter().map(|member| member.free_window_slots).sum::<usize>().min(claimable);
     let mut assigned = 0;
     let mut unassignable = 0;
     let mut turn = 0;
@@ -330,6 +368,9 @@ fn assign_stored_messages(
                 return Ok(Err(QueueSearchResult::Done { queue, has_unassignable: false }));
             };
             queue = waiting.id();
+            if wanted == 0 {
+                return Ok(Err(QueueSearchResult::Done { queue, has_unassignable: false }));
+            }
             let Some(from) = waiting.unheld_from(from) else {
                 return Ok(Err(QueueSearchResult::Done { queue, has_unassignable: unassignable > 0 || has_skipped }));
             };

@@ -129,7 +129,8 @@ pub(crate) fn on_queued_for_group(
     let Some(holder) = holder else {
         let group = broker.groups.get(&share)?;
         group.mark_backlog(BacklogLocation::Store);
-        return (incarnation == 0 || incarnation == own).then_some(group);
+        let is_reserved = incarnation != 0 && group.dispatch_round.lock().turns.add(incarnation);
+        return (!is_reserved || incarnation == own).then_some(group);
     };
     if holder.incarnation == own {
         held::send_to_holder(
@@ -151,10 +152,13 @@ pub(crate) fn on_take_result(
     ops: &mut Vec<(ShardId, Op)>,
 ) -> Option<Arc<LocalGroup>> {
     let TakeResult { queue, share, holder, entries } = taken;
-    if holder.incarnation != broker.cluster.incarnation() {
-        return None;
-    }
     let group = broker.groups.get(share);
+    // A claim without entries is a pass.
+    let spent = if entries.is_empty() { u64::MAX } else { entries.iter().filter(|entry| entry.2).count() as u64 };
+    group.iter().for_each(|group| group.dispatch_round.lock().turns.spend(holder.incarnation, spent));
+    if holder.incarnation != broker.cluster.incarnation() {
+        return group.filter(|_| entries.is_empty());
+    }
     let mut returned = Vec::new();
     let mut belongs_to_round = false;
     for &(sequence, packet_id, is_taken) in entries {

@@ -19,7 +19,7 @@ use std::sync::Arc;
 enum EntryAssignment {
     /// A local member, whose window has a reserved packet identifier for the message.
     Member(Holder, Arc<ClientHandle>),
-    /// Another node, which selects one of its own members of the shared subscription.
+    /// A node, which gets a [turn](crate::core::outbound::local_group::turns) and selects one of its own members.
     Node(IncarnationId),
     Unassigned,
 }
@@ -57,7 +57,9 @@ fn choose_assignment(
         RoundRobinTurn::Remote(node) => return EntryAssignment::Node(node),
     };
     // This message must not overtake the publisher's earlier messages that are submitted but not assigned to a member.
-    if source.pending_group_queue(&group.share).is_some_and(|job| job.has_unassigned_messages) {
+    let must_wait = source.pending_group_queue(&group.share).is_some_and(|job| job.has_unassigned_messages);
+    let is_standalone = broker.cluster.is_standalone();
+    if must_wait && is_standalone {
         return EntryAssignment::Unassigned;
     }
     let hold = |group_number, member: &Member, client: &Arc<ClientHandle>, state: &mut SendState| {
@@ -65,25 +67,37 @@ fn choose_assignment(
         state.add_assigned_bytes(source.publish_parts().payload.len());
         EntryAssignment::Member(holder, Arc::clone(client))
     };
+    let (mut waiting, mut has_passed_local_member) = (EntryAssignment::Unassigned, false);
     for (skipped, member) in dispatch::members_in_turn_order(group, turn).take(MAX_MEMBERS_TRIED).enumerate() {
         let current = member.handle.client();
         let Some(client) = &*current else {
-            if let Some(node) = member.handle.remote_incarnation().filter(|_| skipped == 0) {
+            if let Some(node) = member.handle.remote_incarnation().filter(|_| !has_passed_local_member) {
+                dispatch::skip_round_robin_turns(group, skipped);
                 return EntryAssignment::Node(node);
             }
             continue;
         };
+        has_passed_local_member = true;
         let mut state = client.lock();
-        if let Some(group_number) = state.group_number_if_no_backlog(&group.share)
+        let group_number = state.group_number_if_no_backlog(&group.share).filter(|_| !must_wait);
+        if (group_number.is_some() || !is_standalone)
             && dispatch::member_readiness(&state, member, source) == MemberReadiness::Ready
         {
             dispatch::skip_round_robin_turns(group, skipped);
-            return hold(group_number, member, client, &mut state);
+            if let Some(group_number) = group_number {
+                return hold(group_number, member, client, &mut state);
+            }
+            // Only the order keeps this member from taking the message, so its node keeps the turn.
+            waiting = EntryAssignment::Node(IncarnationId(broker.cluster.incarnation()));
+            break;
+        }
+        if must_wait {
+            break;
         }
     }
-    let Some(local) = broker.groups.get(&group.share) else { return EntryAssignment::Unassigned };
+    let Some(local) = broker.groups.get(&group.share).filter(|_| !must_wait) else { return waiting };
     let hold = |member, client: &_, state: &mut _| hold(local.local_id, member, client, state);
-    dispatch::find_caught_up_member(broker, source, &local, group, true, hold).unwrap_or(EntryAssignment::Unassigned)
+    dispatch::find_caught_up_member(broker, source, &local, group, true, hold).unwrap_or(waiting)
 }
 
 /// The limits of a group's stored queue, or `None` if it has none. Each persistent member adds the capacity of one

@@ -12,6 +12,7 @@
 pub(crate) mod progress;
 pub(crate) mod roster;
 pub(crate) mod transits;
+pub(crate) mod turns;
 
 use crate::core::message::MessageView;
 use crate::core::outbound::client::ClientHandle;
@@ -20,6 +21,7 @@ use crate::core::outbound::lag::LagMark;
 use crate::core::outbound::local_group::progress::QueueStallDetector;
 use crate::core::outbound::local_group::roster::MemberRoster;
 use crate::core::outbound::local_group::transits::Transits;
+use crate::core::outbound::local_group::turns::Turns;
 use crate::core::outbound::send_state::{DeliveryOptions, HeldMessage, SharedInFlight};
 use crate::core::outbound::subscriber::Subscriber;
 use crate::core::outbound::transient_queue::TransientQueue;
@@ -82,6 +84,7 @@ pub(crate) struct DispatchRound {
     pub(crate) claims_by_connection: HashMap<u64, VecDeque<HeldMessage>>,
     pub(crate) roster: MemberRoster,
     pub(crate) transits: Transits,
+    pub(crate) turns: Turns,
     pub(crate) stall_detector: QueueStallDetector,
     /// The size of the largest message that some members skipped as too large. After a change of members, it may be too
     /// large for all of them.
