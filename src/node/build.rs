@@ -215,6 +215,7 @@ fn build_access(loaded: &Loaded, auth: Auth, policy: Policy) -> Access {
         policy,
         exempt_listeners: exempt.map(|listener| listener.name.as_str().into()).collect(),
         denied_publish: match config.access.denied_publish {
+            nightjar_config::DeniedPublish::Auto => DeniedPublish::Auto,
             nightjar_config::DeniedPublish::Drop => DeniedPublish::Drop,
             nightjar_config::DeniedPublish::Disconnect => DeniedPublish::Disconnect,
         },

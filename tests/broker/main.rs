@@ -6,6 +6,7 @@
 
 mod access;
 mod bad_input;
+mod denied_bridges;
 mod field;
 mod flow_control;
 mod group_queues;

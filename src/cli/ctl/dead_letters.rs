@@ -121,7 +121,10 @@ fn advice_for_unmoved(cause: &str) -> &str {
         "incoming" => "they came from a remote broker: correct the bridge's rules or filter, and it publishes them",
         "not_subscribed" => "the destination has no subscription or bridge rule for their topics",
         "denied" => "the destination is not authorized to receive them",
-        "publish_denied" => "they are delayed messages whose user does not exist or may not publish them",
+        "publish_denied" => "the user who sent them does not exist or may not publish them",
+        "not_connected" => {
+            "the permissions of their bridge are unknown: run the command on the node to which it is connected"
+        }
         "user_removed" => {
             "their user was removed: if the same user is back, replay them by ID or with --reason user_removed"
         }

@@ -57,6 +57,8 @@ pub enum ForeignSession {
 /// The policy for an MQTT 3 client that publishes without permission.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DeniedPublish {
+    /// Like [`Self::Drop`], but a QoS 1 or 2 message of a bridge becomes a dead letter.
+    Auto,
     /// The message is acknowledged and dropped.
     Drop,
     /// The connection is closed.
@@ -189,7 +191,7 @@ const TOKEN_LOCATION_KEYWORDS: OneOf<TokenIn> =
 const FOREIGN_SESSION_KEYWORDS: OneOf<ForeignSession> =
     OneOf(&[("refuse", ForeignSession::Refuse), ("end", ForeignSession::End)]);
 const DENIED_PUBLISH_KEYWORDS: OneOf<DeniedPublish> =
-    OneOf(&[("drop", DeniedPublish::Drop), ("disconnect", DeniedPublish::Disconnect)]);
+    OneOf(&[("auto", DeniedPublish::Auto), ("drop", DeniedPublish::Drop), ("disconnect", DeniedPublish::Disconnect)]);
 
 section! {
     /// Authentication. Setting a method's file, key or URL enables that method. The broker tries methods in the order
@@ -410,8 +412,10 @@ section! {
         /// ACL file in mosquitto's format, as an alternative to `rules`.
         mosquitto_acl: Option<PathBuf> = None, OrKeyword("none", FilePath) => protects("the access rules");
         /// Policy for an MQTT 3 client that publishes without permission. `"drop"` acknowledges and discards the
-        /// message. `"disconnect"` closes the connection. MQTT 5 clients receive reason code 0x87.
-        denied_publish: DeniedPublish = DeniedPublish::Drop, DENIED_PUBLISH_KEYWORDS;
+        /// message. `"auto"` does the same, but keeps the QoS 1 and 2 messages of a bridge as
+        /// [dead letters](dead-letters.md#denied-messages-of-a-bridge). `"disconnect"` closes the connection. MQTT 5
+        /// clients receive reason code 0x87.
+        denied_publish: DeniedPublish = DeniedPublish::Auto, DENIED_PUBLISH_KEYWORDS;
         /// Lets clients choose their user name while no login method is configured, although `rules` or a mount point
         /// depends on that name. Otherwise the broker rejects a client that sends a name.
         unverified_names: bool = false, Flag;

@@ -173,7 +173,10 @@ impl Shard {
             }
             Op::SetAside { queue, reason, entries, now } => self.move_to_dead_letters(queue, reason, entries, now),
             Op::KeepUnmatched { destination, messages, now } => {
-                self.store_unmatched_bridge_messages(destination, messages, now)
+                self.keep_unpublished(destination, None, Reason::Unmatched, messages, now)
+            }
+            Op::KeepDenied { client_id, user, message, now } => {
+                self.keep_unpublished(client_id, user, Reason::PublishDenied, vec![message], now)
             }
             Op::ChangeRecords { changes, now } => {
                 let keys = changes.iter().map(|change| Arc::clone(&change.key)).collect();

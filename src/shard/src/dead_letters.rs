@@ -43,7 +43,9 @@ impl DeadLetterInfo {
     pub fn destination<'a>(&self, name: &'a str, user: Option<&str>) -> Owner<'a> {
         // A client may have chosen the name of a group. A group has neither a user nor a session.
         match Owner::of_name(name) {
-            _ if matches!(self.reason, Reason::SessionDeleted | Reason::SessionReplaced) => Owner::of_client_id(name),
+            _ if matches!(self.reason, Reason::SessionDeleted | Reason::SessionReplaced | Reason::PublishDenied) => {
+                Owner::of_client_id(name)
+            }
             Owner::Group(_) if user.is_some() => Owner::Client(name),
             owner => owner,
         }
@@ -200,9 +202,12 @@ impl Shard {
         }
     }
 
-    pub(crate) fn store_unmatched_bridge_messages(
+    /// Stores messages that have never been in a queue.
+    pub(crate) fn keep_unpublished(
         &mut self,
         destination: Arc<str>,
+        user: Option<Arc<str>>,
+        reason: Reason,
         messages: Vec<Arc<Message>>,
         now: Wall,
     ) {
@@ -220,7 +225,7 @@ impl Shard {
             StoredEntry { entry, arrived: self.last_arrival_time(), history: None }
         };
         let entries = messages.into_iter().map(stored).collect();
-        self.add_dead_letters(destination, None, Reason::Unmatched, entries, now);
+        self.add_dead_letters(destination, user, reason, entries, now);
     }
 
     /// Turns the queue of a session that has ended into a dead-letter queue.

@@ -79,6 +79,8 @@ reasons! {
     NoValues = "no_values",
     /// An expression of the bridge failed on the message.
     Expression = "expression",
+    /// An MQTT 3 bridge has published the message without permission.
+    PublishDenied = "publish_denied",
 }
 
 impl Reason {

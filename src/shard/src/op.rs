@@ -649,4 +649,15 @@ pub enum Op {
         /// The sender, and the commands that create users with different names.
         commands: Vec<Command>,
     },
+    /// Stores a message as a dead letter, because its publisher was not authorized and cannot be told so.
+    KeepDenied {
+        /// The publisher's client ID.
+        client_id: Arc<str>,
+        /// The publisher's user name.
+        user: Option<Arc<str>>,
+        /// The message.
+        message: Arc<Message>,
+        /// The time of the operation.
+        now: Wall,
+    },
 }

@@ -4,6 +4,7 @@
 //! previous release can read the data until the upgrade is finalized. See `docs/dev/upgrades.md`.
 
 use crate::keys::Kind;
+use crate::ledger::Reason;
 use crate::op::Op;
 use crate::shard::Shard;
 
@@ -18,7 +19,7 @@ pub const ROLLBACK_RELEASE: &str = "0.4.0";
 /// What a node logs when it has migrated older data.
 pub const MIGRATION_NOTICE: &str = "migrated the data to the formats of 0.4.0: earlier releases can no longer open it";
 /// The features that need [`NEWEST_PROTOCOL`], as operators see them until the upgrade is finalized.
-pub const WAITING_FEATURES: &[&str] = &[];
+pub const WAITING_FEATURES: &[&str] = &["dead letters for the denied messages of MQTT 3 bridges"];
 
 impl Op {
     /// The first protocol version that has this operation.
@@ -84,8 +85,17 @@ impl Op {
             | Self::QueueFromStream { .. }
             | Self::RequeueIf { .. } => 5,
             Self::CountOverflow { .. } | Self::Erase { .. } | Self::AddUsers { .. } => 6,
+            Self::KeepDenied { .. } => 7,
             Self::ActivateProtocol { version } => *version,
         }
+    }
+}
+
+impl Reason {
+    /// The first protocol version that has this reason.
+    #[must_use]
+    pub fn min_protocol(self) -> u16 {
+        if self == Self::PublishDenied { 7 } else { BASE_PROTOCOL }
     }
 }
 

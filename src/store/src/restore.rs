@@ -212,6 +212,12 @@ impl Restoration {
         sync_directory(&self.directory).map_err(|source| self.io_error(source))
     }
 
+    /// The protocol version that the new data may use.
+    #[must_use]
+    pub fn protocol(&self) -> u16 {
+        self.staging_store().core.active_protocol()
+    }
+
     fn staging_store(&self) -> &Store {
         self.staging_store.as_ref().expect("the store is open from `begin` to `finish` or `drop`")
     }

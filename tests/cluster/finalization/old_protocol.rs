@@ -3,8 +3,9 @@
 use crate::Cluster;
 use crate::rollback::Release::{New, Old};
 use crate::rollback::{check_no_loss, install, select, start_old, upgrade_and_roll_back};
-use crate::support::Broker;
 use crate::support::burst::offline_subscriber;
+use crate::support::command::{nightjar, stdout_and_stderr};
+use crate::support::{Broker, Connect, Will};
 use crate::upgrade::{expect_rejected_as_newer, finalize, old_program, run_successfully};
 use std::fs;
 use std::path::PathBuf;
@@ -88,4 +89,38 @@ fn backups_restores_and_imports_keep_the_active_version() {
     let cluster = cluster.start_all();
     assert_eq!(cluster.ctl(1, &["upgrade"])["finalized"], true);
     cluster.connect_client(1, &reader).expect_payload("kept");
+}
+
+#[test]
+#[ignore = "needs the previous release: make test-upgrade"]
+fn the_denied_messages_of_a_bridge_are_kept_only_after_finalization() {
+    let mut broker = start_old(1, |cluster, node| {
+        cluster[node].write("rules", "allow everyone to publish on $SYS/#\n");
+        let listener = "[listeners.mqtt]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n";
+        cluster[node].configure(&format!("{listener}[access]\nrules = \"{{folder}}/rules\"\n"));
+    });
+    let publish = |broker: &Cluster| {
+        let bridge = Connect::v311("site").will(Will::new("$SYS/broker/connection/site/state", "0"));
+        bridge.open(&broker[0]).publish("denied", "message", 1);
+        broker.ctl(0, &["dead-letters", "list"]).as_array().unwrap().len()
+    };
+    install(&mut broker, 0, New);
+    assert_eq!(publish(&broker), 0);
+    broker.terminate(0);
+    let line = r#"{"type":"dead_letter","client_id":"site","reason":"publish_denied","topic":"denied","payload":"1"}"#;
+    broker[0].write("export", line);
+    let mut import = nightjar();
+    import
+        .args(["store", "import", "--merge"])
+        .arg(broker[0].scratch().join("export"))
+        .arg("--data")
+        .arg(broker[0].data());
+    let refusal = stdout_and_stderr(&import.output().unwrap());
+    assert!(refusal.contains("needs a finalized upgrade"), "{refusal}");
+
+    broker.start_again(0);
+    install(&mut broker, 0, Old);
+    install(&mut broker, 0, New);
+    finalize(&broker, 0);
+    assert_eq!(publish(&broker), 1);
 }

@@ -58,14 +58,18 @@ fn missing_bridge_alert(facts: &QueueFacts, name: &str, queued: u64) -> Alert {
 
 fn dead_letters_alert(summary: &DeadLetterSummary) -> Option<Alert> {
     let oldest = summary.oldest_unhandled.as_ref()?;
+    let is_denied = oldest.info.reason == Reason::PublishDenied;
     let text = format!(
-        "{} could not be delivered. The oldest dead letter is for {} ({}).",
+        "{} could not be delivered. The oldest dead letter is {} {} ({}).",
         messages(summary.unhandled),
+        if is_denied { "from" } else { "for" },
         named(&oldest.destination),
         oldest.info.reason.name()
     );
     let next = if let Owner::BridgeIncoming(_) = oldest.owner() {
         "Correct the incoming rules, the filter or the permissions of the bridge. It then publishes these dead letters."
+    } else if is_denied {
+        "Allow that bridge to publish their topics and replay the dead letters, or stop it from sending them."
     } else {
         "Fix the cause and replay the dead letters, or discard them."
     };

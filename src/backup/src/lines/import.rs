@@ -16,7 +16,9 @@ use nightjar_base::{QueueId, ShardId, Wall, fnv1a};
 use nightjar_broker::Limits;
 use nightjar_config::{Config, Mqtt};
 use nightjar_mqtt::Message;
-use nightjar_shard::{DelayedMessage, Entry, Op, Publisher, QueueLimits, Reason, Shard, StoredEntry};
+use nightjar_shard::{
+    DelayedMessage, Entry, OLDEST_SERVED_PROTOCOL, Op, Publisher, QueueLimits, Reason, Shard, StoredEntry,
+};
 use nightjar_store::{Restoration, StoreError};
 use queues::ImportedQueue;
 use std::collections::{HashMap, HashSet, hash_map};
@@ -276,6 +278,10 @@ impl Importer {
         if existing.take(&entry, self.snapshot).is_some() {
             self.conflicts.duplicates += 1;
             return Ok(());
+        }
+        if reason.min_protocol() > self.restoration.protocol().max(OLDEST_SERVED_PROTOCOL) {
+            let advice = "run `nightjar ctl upgrade finalize`, and import the file again";
+            return Err(format!("reason: {} needs a finalized upgrade: {advice}", reason.name()).into());
         }
         let shard = self.restoration.shard_of(&destination);
         apply_op(shard, Op::EnableLedger);

@@ -13,6 +13,8 @@ use std::sync::Arc;
 /// How to handle an unauthorized PUBLISH from a client older than MQTT 5, whose acknowledgements have no reason code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DeniedPublish {
+    /// Like [`Self::Drop`], but a QoS 1 or 2 message of a bridge becomes a dead letter.
+    Auto,
     /// The message is acknowledged and dropped.
     Drop,
     /// The connection is closed.

@@ -42,6 +42,7 @@ impl Op {
             Self::KeepUnmatched { messages, .. } | Self::AppendToLog { messages, .. } => {
                 FIXED_OP_BYTES + messages.iter().map(|message| message.size()).sum::<usize>()
             }
+            Self::KeepDenied { client_id, message, .. } => FIXED_OP_BYTES + client_id.len() + message.size(),
             Self::RemoveDelayed { ids } => FIXED_OP_BYTES + ids.len() * 16,
             Self::Take { entries, .. } => FIXED_OP_BYTES + entries.len() * 16,
             Self::SetPacketIds { packet_ids, .. } => FIXED_OP_BYTES + packet_ids.len() * 16,

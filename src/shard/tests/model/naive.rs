@@ -368,6 +368,7 @@ impl NaiveShard {
             | Op::RequeueIf { .. }
             | Op::AppendToLog { .. }
             | Op::KeepUnmatched { .. }
+            | Op::KeepDenied { .. }
             | Op::JoinPins { .. }
             | Op::Unpin { .. }
             | Op::DelayFor { .. }

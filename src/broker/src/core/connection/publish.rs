@@ -23,7 +23,7 @@ use nightjar_base::Wall;
 use nightjar_flow::Arrival;
 use nightjar_mqtt::{Frame, PacketType, PublishRef, QoS, ReasonCode, Version, decode_publish, disallowed};
 use nightjar_policy::{Name, Request};
-use nightjar_shard::{Op, Publisher};
+use nightjar_shard::{Op, Publisher, Reason};
 use std::sync::Arc;
 
 /// What the connection knows about the packet identifier of a QoS 2 message.
@@ -122,6 +122,9 @@ impl Connection {
         } else if route.delay.is_none() && self.broker.dynsec.is_reserved_control_topic(&route.topic) {
             self.handle_control_request(publish, &route.topic)
         } else if route.is_reserved_topic || !route.publish_rights.allows(publish.qos, publish.retain) {
+            if self.keeps_denied_message(publish, route) {
+                self.keep_denied_message(results, publish, route);
+            }
             // An error skips `report_outcome`.
             self.deny_publish().map(AckReason::from).inspect_err(|_| {
                 self.report_refusal(RequestedAction::Publish, &route.topic, ReasonCode::NotAuthorized.into());
@@ -418,6 +421,29 @@ impl Connection {
         }
     }
 
+    /// Whether an unauthorized message becomes a dead letter. An MQTT 3 bridge takes the acknowledgement for a success,
+    /// and deletes what may be the only copy.
+    fn keeps_denied_message(&self, publish: &PublishRef<'_>, route: &Route) -> bool {
+        self.client.kind == ClientKind::RemoteBridge
+            && self.client.version != Version::V5
+            && publish.qos > QoS::AtMostOnce
+            && !route.publish_rights.allows(publish.qos, publish.retain)
+            // These topics carry commands and the bridge's own state, which must not be replayed.
+            && !route.topic_as_sent.starts_with('$')
+            && !route.is_reserved_topic
+            && self.broker.access.load().denied_publish == DeniedPublish::Auto
+            && self.broker.cluster.protocol() >= Reason::PublishDenied.min_protocol()
+    }
+
+    #[cold]
+    fn keep_denied_message(&mut self, results: &mut ReadResults, publish: &PublishRef<'_>, route: &Route) {
+        let (client_id, now) = (Arc::clone(&self.client.client_id), results.now);
+        let message = Arc::clone(self.message_view(publish, route, &[], (now, now)).message());
+        let (shard, user) = (self.broker.store.shard_of(&client_id), self.client.info.identity.user.clone());
+        results.ops.push((shard, Op::KeepDenied { client_id, user, message, now }));
+        self.pauses_on_store_congestion = true;
+    }
+
     /// Counts an unauthorized PUBLISH. Returns its reason code, or an error if the client must be disconnected.
     pub(crate) fn deny_publish(&self) -> Result<ReasonCode, DisconnectCause> {
         stats::add(|s| &s.denied_publish, 1);
@@ -440,7 +466,7 @@ impl Connection {
         if reason.code.is_error() {
             // A refusal ends the exchange [MQTT-4.3.3-9].
             self.inbound.release(packet_id);
-            return queue_acknowledgement(results, PacketType::PubRec, packet_id, reason, false);
+            return queue_acknowledgement(results, PacketType::PubRec, packet_id, reason, durable);
         }
         if let Some(binding) = self.session_binding.filter(|binding| binding.has_stored_queue) {
             self.record_qos2_publication(results, binding, packet_id);
@@ -483,10 +509,12 @@ impl Connection {
         }
         // A malformed packet is reported when it is handled.
         let Ok(publish) = decode_publish(frame, self.client.version) else { return false };
-        let broker = Arc::clone(&self.broker);
-        let is_stored = |route: Arc<Route>| publish::record::is_stored(&broker, &route, publish.qos, publish.payload);
         // An empty retained message is a deletion, which frees space.
-        (publish.retain && !publish.payload.is_empty()) || self.resolve_route(&publish).is_ok_and(is_stored)
+        (publish.retain && !publish.payload.is_empty())
+            || self.resolve_route(&publish).is_ok_and(|route| {
+                publish::record::is_stored(&self.broker, &route, publish.qos, publish.payload)
+                    || self.keeps_denied_message(&publish, &route)
+            })
     }
 
     /// The login data that is needed to authorize a message again after this connection has ended.

@@ -2,6 +2,7 @@
 //! letters until the mistake is corrected.
 
 use super::scan::{Cursor, Selection};
+use crate::Broker;
 use crate::access::rules::TopicPublishRights;
 use crate::bridging::loops;
 use crate::core::commit::{CommitError, Committer, POLL_INTERVAL, commit};
@@ -142,24 +143,26 @@ impl HistoryHandle {
         original: &Message,
         ops: &mut Vec<(ShardId, Op)>,
     ) -> Option<RoutingOutcome> {
-        let broker = &*self.broker;
-        let now = broker.clock.now();
         let (topic, publisher) = self
             .authorize_bridge_topic(client_id, sent, (original.qos, false))
-            .filter(|_| !original.is_expired(now))?;
-        let mut message = Message::new(&topic, original.properties(), original.payload());
-        (message.qos, message.expires) = (original.qos, original.expires);
-        let message = Arc::new(message);
-        let message =
-            if loops::stamp_of(&message).is_some() { message } else { loops::stamp_if_needed(broker, &message) };
-        let route = publish::route_with_hashed_members(broker, &topic, publisher, Some(fnv1a(client_id.as_bytes())));
-        Some(publish::accept(
-            broker,
-            &mut MessageView::from_message(&message, now),
-            &route,
-            publish::Origin::Publisher,
-            ops,
-            now,
-        ))
+            .filter(|_| !original.is_expired(self.broker.clock.now()))?;
+        Some(publish_for_bridge(&self.broker, (client_id, publisher), &topic, original, ops))
     }
+}
+
+/// Publishes a message without its retain flag, on behalf of the bridge with this client ID and subscriber ID.
+pub(super) fn publish_for_bridge(
+    broker: &Broker,
+    (client_id, publisher): (&str, u64),
+    topic: &str,
+    original: &Message,
+    ops: &mut Vec<(ShardId, Op)>,
+) -> RoutingOutcome {
+    let now = broker.clock.now();
+    let mut message = Message::new(topic, original.properties(), original.payload());
+    (message.qos, message.expires) = (original.qos, original.expires);
+    let message = Arc::new(message);
+    let message = if loops::stamp_of(&message).is_some() { message } else { loops::stamp_if_needed(broker, &message) };
+    let route = publish::route_with_hashed_members(broker, topic, publisher, Some(fnv1a(client_id.as_bytes())));
+    publish::accept(broker, &mut MessageView::from_message(&message, now), &route, publish::Origin::Publisher, ops, now)
 }

@@ -14,6 +14,7 @@ mod discard;
 mod erase;
 pub(crate) mod incoming;
 pub(crate) mod replay;
+mod republish;
 mod reschedule;
 pub(crate) mod scan;
 pub(crate) mod set_aside;

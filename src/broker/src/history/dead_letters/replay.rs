@@ -306,6 +306,10 @@ impl HistoryHandle {
             *outcome.kept.entry("user_removed").or_default() += page.len() as u64;
             return Ok(true);
         }
+        if replay.to.is_none() && source.info.reason == Reason::PublishDenied {
+            super::republish::republish_denied_messages(&self.broker, &source, replay, page, outcome).await?;
+            return Ok(true);
+        }
         if replay.to.is_none() {
             super::reschedule::reschedule_delayed_messages(&self.broker, &source, replay, &mut page, outcome).await?;
         }

@@ -21,6 +21,8 @@ pub(super) const QUEUE_OVERHEAD_BYTES: u64 = 16 << 10;
 const QUEUES_PER_STEP: usize = 1_024;
 const MESSAGES_PER_STEP: usize = 65_536;
 const MAX_NAMED_DESTINATIONS: usize = 3;
+/// The denied messages of one client may take this part of the budget.
+const DENIED_SHARE_DIVISOR: u64 = 4;
 
 /// The evictions that no operator has acknowledged yet. This is a stored format.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -85,6 +87,26 @@ impl Step {
         }
         count as u64 == stored.queued()
     }
+
+    /// Shrinks the largest destinations to the same size. Each loses its routine dead letters first, and then its oldest.
+    fn shrink(&mut self, broker: &Broker, destinations: Vec<Destination>, mut excess: Excess) {
+        let fair_size =
+            policy::fair_size(&destinations.iter().map(|(bytes, _)| *bytes).collect::<Vec<_>>(), excess.bytes);
+        for (mut size, queues) in destinations.into_iter().take_while(|(size, _)| *size > fair_size) {
+            for queue in queues {
+                let take = |bytes| {
+                    let is_taken = size > fair_size && excess.take(bytes);
+                    size -= if is_taken { bytes } else { 0 };
+                    is_taken
+                };
+                if !self.add(broker, &queue, take) {
+                    break;
+                }
+                size = size.saturating_sub(QUEUE_OVERHEAD_BYTES);
+                excess.bytes = excess.bytes.saturating_sub(QUEUE_OVERHEAD_BYTES);
+            }
+        }
+    }
 }
 
 #[derive(Default)]
@@ -115,8 +137,21 @@ impl Evictor {
             if let Some(cap) = &mut self.cap {
                 cap.follow_queues(bytes, broker.shard_ids().map(|shard| broker.store.lock(shard).queued_bytes()).sum());
             }
-            let Some(excess) = policy::excess(bytes, limits, self.cap.as_ref()) else { return Ok(()) };
-            let step = plan_eviction(broker, excess);
+            let client_limit = limits.max_bytes / DENIED_SHARE_DIVISOR;
+            let excess = policy::excess(bytes, limits, self.cap.as_ref());
+            if excess.is_none() && bytes <= client_limit {
+                return Ok(());
+            }
+            let denied = largest_destinations(broker, true);
+            let over_limit = denied.iter().map(|(bytes, _)| bytes.saturating_sub(client_limit)).sum();
+            let excess = excess.unwrap_or(Excess { bytes: over_limit, cause: SizeCause::Limit });
+            // Any client can cause denied messages, so they never displace other dead letters.
+            let rest = excess.bytes.saturating_sub(denied.iter().map(|(bytes, _)| bytes).sum());
+            let mut step = Step::default();
+            step.shrink(broker, denied, excess);
+            if rest > 0 {
+                step.shrink(broker, largest_destinations(broker, false), Excess { bytes: rest, ..excess });
+            }
             let is_full = step.messages == MESSAGES_PER_STEP || step.ops.len() == QUEUES_PER_STEP;
             evict(broker, step, excess.cause).await?;
             if !is_full {
@@ -126,14 +161,18 @@ impl Evictor {
     }
 }
 
-/// Shrinks the largest destinations to the same size. Each loses its routine dead letters first, and then its oldest.
-fn plan_eviction(broker: &Broker, mut excess: Excess) -> Step {
-    let mut by_destination: BTreeMap<Arc<str>, (u64, Vec<DeadLetterQueue>)> = BTreeMap::new();
+/// The size of one destination's dead letters, and their queues in the order of eviction.
+type Destination = (u64, Vec<DeadLetterQueue>);
+
+/// The destinations of the messages that their publisher was denied, or of all other dead letters, largest first.
+fn largest_destinations(broker: &Broker, are_denied: bool) -> Vec<Destination> {
+    let mut by_destination: BTreeMap<Arc<str>, Destination> = BTreeMap::new();
     for (needs_attention, shard) in
         [false, true].into_iter().flat_map(|class| broker.shard_ids().map(move |id| (class, id)))
     {
         let state = broker.store.lock(shard);
-        for queue in state.dead_letters_by_age(needs_attention).filter_map(|queue| DeadLetterQueue::new(shard, queue)) {
+        let queues = state.dead_letters_by_age(needs_attention).filter_map(|queue| DeadLetterQueue::new(shard, queue));
+        for queue in queues.filter(|queue| (queue.info.reason == Reason::PublishDenied) == are_denied) {
             let (bytes, queues) = by_destination.entry(Arc::clone(&queue.destination)).or_default();
             *bytes += queue.bytes + QUEUE_OVERHEAD_BYTES;
             queues.push(queue);
@@ -141,23 +180,7 @@ fn plan_eviction(broker: &Broker, mut excess: Excess) -> Step {
     }
     let mut destinations: Vec<_> = by_destination.into_values().collect();
     destinations.sort_by_key(|(bytes, queues)| (Reverse(*bytes), queues[0].info.latest));
-    let fair_size = policy::fair_size(&destinations.iter().map(|(bytes, _)| *bytes).collect::<Vec<_>>(), excess.bytes);
-    let mut step = Step::default();
-    for (mut size, queues) in destinations.into_iter().take_while(|(size, _)| *size > fair_size) {
-        for queue in queues {
-            let take = |bytes| {
-                let is_taken = size > fair_size && excess.take(bytes);
-                size -= if is_taken { bytes } else { 0 };
-                is_taken
-            };
-            if !step.add(broker, &queue, take) {
-                break;
-            }
-            size = size.saturating_sub(QUEUE_OVERHEAD_BYTES);
-            excess.bytes = excess.bytes.saturating_sub(QUEUE_OVERHEAD_BYTES);
-        }
-    }
-    step
+    destinations
 }
 
 /// Commits an eviction together with its record, so that the alert survives a crash.
