@@ -2,6 +2,7 @@
 
 use crate::fixture::{Attach, Fixture, enqueue_op, subscribe_op, write_changes};
 use nightjar_base::{Owner, SessionId, ShardId, Wall, fnv1a};
+use nightjar_mqtt::Message;
 use nightjar_shard::{Op, QueueKey, Reason, Session, Shard, StoredEntry};
 
 fn fixture_with_dead_letters_enabled() -> (Fixture, SessionId) {
@@ -52,6 +53,23 @@ fn a_whole_queue_becomes_dead_letters_without_a_copy() {
         (read_stored_entries(&fixture, session).len(), fixture.shard.queued_messages(), fixture.shard.session_count()),
         (1_000, 0, 0)
     );
+}
+
+#[test]
+fn denied_messages_keep_their_publisher_and_their_order() {
+    let (mut fixture, _) = fixture_with_dead_letters_enabled();
+    fixture.apply(Op::ActivateProtocol { version: Reason::PublishDenied.min_protocol() });
+    for (user, payload) in [("ann", b"1"), ("ann", b"2"), ("bob", b"3")] {
+        let message = Message::new("plant/a", &[], payload).into();
+        fixture.apply(Op::KeepDenied { client_id: "site".into(), user: Some(user.into()), message, now: Wall(1) });
+        fixture.reload();
+    }
+    let describe = |queue: &Session| {
+        let entries = read_stored_entries(&fixture, queue.id());
+        (queue.user().unwrap().to_string(), entries.iter().flat_map(|entry| entry.message.payload().to_vec()).collect())
+    };
+    let queues: Vec<_> = fixture.shard.dead_letters_for(&"site".into(), Reason::PublishDenied).map(describe).collect();
+    assert_eq!(queues, [("ann".to_owned(), b"12".to_vec()), ("bob".to_owned(), b"3".to_vec())]);
 }
 
 #[test]
