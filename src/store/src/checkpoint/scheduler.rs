@@ -43,7 +43,10 @@ enum WakeupReason {
 
 impl Scheduler {
     pub(crate) fn new(core: Arc<Core>) -> Self {
-        let (checkpointer, compactor) = (Checkpointer::new(Arc::clone(&core)), Compactor::new(Arc::clone(&core)));
+        let (mut checkpointer, compactor) = (Checkpointer::new(Arc::clone(&core)), Compactor::new(Arc::clone(&core)));
+        // If disk space is low, this preallocates the space that sled needs at the next start. It must precede the
+        // first client, and so cannot wait for the thread.
+        checkpointer.reserve_space(0);
         let clock = Clock::machine();
         let now = clock.tick();
         Self {
@@ -65,8 +68,6 @@ impl Scheduler {
     }
 
     fn run_until_stopped(&mut self) -> Result<(), CheckpointAborted> {
-        // If disk space is low, this preallocates the space that sled needs at the next start.
-        self.checkpointer.reserve_space(0);
         if self.compactor.is_due() {
             self.core.request_checkpoint();
         }
