@@ -124,11 +124,12 @@ fn released_operations_keep_their_fields() {
 /// Fails if a new operation is listed under a protocol version that is already released.
 #[test]
 fn released_protocols_keep_their_operations() {
-    const OPERATION_COUNTS: [u32; 5] = [20, 28, 32, 34, 58];
+    const OPERATION_COUNTS: [u32; 6] = [20, 28, 32, 34, 58, 62];
     for variant in 0..u32::from(u8::MAX) {
         let expected = 1 + OPERATION_COUNTS.partition_point(|count| *count <= variant);
         match encoding::decode_prefix::<Op>(&[&variant.to_le_bytes()[..], &[0; 256]].concat()) {
-            Ok(Op::ActivateProtocol { .. }) | Err(_) => assert_eq!(expected, 6, "operation {variant}"),
+            Ok(Op::ActivateProtocol { .. }) => assert_eq!(expected, 6, "operation {variant}"),
+            Err(_) => assert_eq!(expected, 7, "operation {variant}"),
             Ok(op) => assert_eq!(usize::from(op.min_protocol()), expected, "{op:?}"),
         }
     }
