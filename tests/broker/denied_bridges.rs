@@ -2,6 +2,7 @@
 
 use crate::support::burst::offline_subscriber;
 use crate::support::command::{nightjar, run_ok, stdout_and_stderr};
+use crate::support::secrets::password_line;
 use crate::support::{Broker, Client, Connect, V5, V311, WAIT_TIMEOUT, Will, wait_until};
 
 const CONFIG: &str =
@@ -55,6 +56,23 @@ fn denied_messages_survive_a_crash_and_are_replayed_once_they_are_allowed() {
     consumer.expect_nothing();
     consumer.subscribe("plant/a", 1);
     consumer.expect_payload("newer");
+}
+
+#[test]
+fn the_denied_messages_of_a_removed_user_are_not_replayed() {
+    let config = format!("{CONFIG}[auth]\npassword_file = \"{{folder}}/passwords\"\n");
+    let (site, other) = (password_line("site", "secret"), password_line("other", "secret"));
+    let broker = Broker::configured(&config, &[("rules", RULES), ("passwords", &site)]);
+    let will = Will::new("$SYS/broker/connection/site/state", "0");
+    let mut bridge = Connect::v311("site").user("site", Some(b"secret")).will(will).open(&broker);
+    bridge.publish("plant/a", "denied", 1);
+    bridge.disconnect();
+    for (passwords, left) in [(other, 1), (site, 0)] {
+        broker.write("passwords", &passwords);
+        allow(&broker, "plant/#");
+        broker.ctl_output(&["dead-letters", "replay", "--all"]);
+        assert_eq!(dead_letters(&broker, "site", "publish_denied"), left);
+    }
 }
 
 #[test]

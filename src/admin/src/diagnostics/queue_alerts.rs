@@ -69,7 +69,7 @@ fn dead_letters_alert(summary: &DeadLetterSummary) -> Option<Alert> {
     let next = if let Owner::BridgeIncoming(_) = oldest.owner() {
         "Correct the incoming rules, the filter or the permissions of the bridge. It then publishes these dead letters."
     } else if is_denied {
-        "Allow that bridge to publish their topics and replay the dead letters, or stop it from sending them."
+        "Allow the bridge to publish on these topics, and replay the dead letters. Otherwise, discard them."
     } else {
         "Fix the cause and replay the dead letters, or discard them."
     };

@@ -285,7 +285,7 @@ fn pass_unused_turns(broker: &Broker, group: &LocalGroup, mut round: MutexGuard<
     }
     let queue = broker.store.lock(group.shard).group(&group.share).map(|queue| (queue.id(), queue.waiting().0));
     let Some((queue, waiting @ 1..)) = queue else { return round.turns.clear() };
-    // Behind a long backlog, the other nodes have enough messages.
+    // A pass costs a log entry, and gains nothing while the other nodes have a full page of messages to claim.
     if round.turns.unreserved(waiting) < MAX_PAGE_ENTRIES as u64 {
         round.turns.spend(incarnation, u64::MAX);
         drop(round);

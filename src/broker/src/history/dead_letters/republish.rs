@@ -3,6 +3,7 @@
 
 use super::incoming::publish_for_bridge;
 use super::replay::{CAUSE_EXPIRED, CAUSE_QUEUE_FULL, Replay, ReplayOutcome, has_expired, without_expiry};
+use super::reschedule::is_user_gone;
 use super::scan::DeadLetterQueue;
 use crate::Broker;
 use crate::core::commit::{CommitError, Committer, POLL_INTERVAL, commit};
@@ -50,7 +51,7 @@ fn publish_allowed(
     let (client_id, user, access) = (&*source.destination, source.user.as_deref(), broker.access.load());
     let connected = broker.registry.find(client_id).filter(|client| client.info.identity.user == source.user);
     let connected = connected.and_then(|client| client.subscriber.upgrade());
-    // Without the connection, the rights are known only if they cannot depend on the login.
+    // If the bridge is not connected here, use its offline rights, unless a login could give it different ones.
     let rights = connected.as_ref().map(|bridge| bridge.rights()).or_else(|| {
         let is_known = access.widest_next_login_rights(client_id, user, true).is_none();
         is_known.then(|| access.offline_rights(client_id, user))
@@ -59,11 +60,13 @@ fn publish_allowed(
     let shard = broker.store.shard_of(client_id);
     let session = broker.store.lock(shard).session_by_client(client_id).map(|session| session.id());
     let publisher = connected.or_else(|| broker.routes.subscriber(shard, session?)).map_or(0, |bridge| bridge.id);
+    let is_gone = is_user_gone(broker, client_id, user);
     let (mut ops, mut sequences) = (Vec::new(), Vec::new());
     let mut publish = |entry: StoredEntry| {
         let message = if replay.include_expired { without_expiry(entry.entry.message) } else { entry.entry.message };
         let (topic, request) = (message.topic(), Request::Publish { qos: message.qos, retain: false });
-        if !rights.as_ref().ok_or("not_connected")?.allows(request, &Name::routed(topic))
+        if is_gone
+            || !rights.as_ref().ok_or("not_connected")?.allows(request, &Name::routed(topic))
             || is_reserved_target_topic(broker, topic)
         {
             return Err("publish_denied");

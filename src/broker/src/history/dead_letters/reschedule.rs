@@ -45,6 +45,13 @@ pub(super) async fn reschedule_delayed_messages(
     commit(broker, ops).await.map(|()| outcome.replayed += count)
 }
 
+/// Whether the user who has sent a message can no longer log in.
+pub(super) fn is_user_gone(broker: &Broker, client_id: &str, user: Option<&str>) -> bool {
+    let access = broker.access.load();
+    user.is_some_and(|name| !access.auth.is_empty() && !access.is_dynsec_user(name))
+        && access.possible_login_methods(client_id, user).next().is_none()
+}
+
 fn schedule_delayed_message(
     broker: &Broker,
     pending: DelayedMessage,
@@ -55,18 +62,13 @@ fn schedule_delayed_message(
     let client_id = client_id.unwrap_or_default();
     let access = broker.access.load();
     let name = user.map(|user| &**user);
-    let exists = |user| {
-        access.auth.is_empty()
-            || access.is_dynsec_user(user)
-            || access.possible_login_methods(&client_id, name).next().is_some()
-    };
     // The original login is unknown. Assume that it may have allowed topics that no rule covers, but that it did not
     // override a deny rule.
     let request = Request::Publish { qos: message.qos, retain: message.retain };
     let verdict = access.offline_rights(&client_id, name).verdict(request, &Name::routed(message.topic()));
     let has_deny = !verdict.allowed && verdict.rule.is_some();
     if has_deny
-        || !name.is_none_or(exists)
+        || is_user_gone(broker, &client_id, name)
         || !access.any_login_could_publish(&client_id, name, message.topic(), message.qos, message.retain)
     {
         return Err("publish_denied");
